@@ -6,7 +6,7 @@ and in the packages of the other features.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import datetime, tzinfo
@@ -66,6 +66,7 @@ from tallystick.leases.write_epoch import NO_LEASE, BorrowedEpoch, WriteEpoch
 from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
 from tallystick.retention import CompactedLog
+from tallystick.runs import races
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step
 from tallystick.runs.large_results import looks_like_reference
 from tallystick.runs.lifecycle import Runs
@@ -1320,6 +1321,25 @@ class Agent:
             Invalid: The call is not made in a workflow of this agent, or the `datetime` has no time zone.
         """
         await self._execution("sleep").sleep(until, key)
+
+    async def first(self, key: str = "", /, **coroutines: Coroutine[Any, Any, Any]) -> tuple[str, Any]:
+        """In a run, let coroutines race, and return the name and the result of the first one that ends.
+
+        The winner is stored, so every replay has the same one. The others are cancelled, and the call returns once
+        they have cleaned up. If the winner ends with an error, that error is raised. The blocking client refuses this
+        call, because a thread can't be cancelled.
+
+        Example:
+            name, value = await agent.first(reply=agent.receive(), reminder=agent.sleep(3600))
+
+        Args:
+            key: Distinguishes this race from races with the same names in parallel tasks.
+            coroutines: Calls of steps, waits, or other `async def` functions, which you haven't awaited.
+
+        Raises:
+            Invalid: The call is not made in an async run, or an argument is no coroutine.
+        """
+        return await races.first(key, coroutines)
 
     async def now(self, *, key: str = "") -> datetime:
         """In a workflow of this agent, return the cluster's time in UTC. A later execution gets the same time.

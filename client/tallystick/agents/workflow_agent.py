@@ -12,13 +12,14 @@ from tallystick._model.json import JSON, encode, key_text
 from tallystick._model.log import Consistency, Snapshot
 from tallystick._util.signatures import annotation
 from tallystick.agents.agent import Agent
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, Reason, Refused
 from tallystick.runs.agent_step import Effect
 from tallystick.runs.json_conversion import from_json
 from tallystick.runs.log import AgentLog
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.schemas.pydantic_models import as_state
 from tallystick.workflows.execution import Execution, execution_of
+from tallystick.workflows.saves import SAVE
 from tallystick.workflows.store import WorkflowStore
 
 _WRITES: Final = ("append", "append_many", "record", "update", "checkpoint")
@@ -53,6 +54,7 @@ class WorkflowAgent(Agent):
         seq = cast("int", await scope.run.record(scope, "agent.read", identity, first_read))
         execution.has_read(seq)
         if snapshot is None:  # Only the seq is stored.
+            execution.saves.replayed_reads.add(seq)
             with execution.suspension.calling(scope), scope.order.looking():  # Later results wait.
                 snapshot = await super().read(**{**options, **dict.fromkeys(points), "at_turn": False, "seq": seq})
             if not any(
@@ -61,6 +63,12 @@ class WorkflowAgent(Agent):
             ):
                 self._seen_state = encode(snapshot.state)
         return snapshot
+
+    def upcast(self, snapshot: Snapshot) -> Snapshot:
+        given = super().upcast(snapshot)
+        if (found := _outside_steps(self)) is not None:
+            found[0].saves.was_upcast(snapshot, given)
+        return given
 
     async def save(self, state: Any, **options: Any) -> Any:
         saved = await _recorded(Agent.save)(self, state, **options)
@@ -102,18 +110,22 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
                 metadata={"field": "expected_seq"},
             )
         args = tuple([list(each) if inspect.isgenerator(each) or isinstance(each, map) else each for each in args])
+        label = f"agent.{write.__name__}"
+        matched = found[0].saves.next_digest() if label == SAVE else ""
 
         async def once(key: str) -> JSON:
-            return to_json(
-                await write(
-                    agent, *args, **{**options, "idempotency_key": key_text(options.get("idempotency_key")) or key}
-                )
-            )
+            keyed = {**options, "idempotency_key": key_text(options.get("idempotency_key")) or key}
+            try:
+                return to_json(await write(agent, *args, **keyed))
+            except Refused as error:
+                if matched and error.reason is Reason.KEY_REUSED:
+                    return None  # The interrupted save was applied, with the state as it was upcast then.
+                raise
 
         identity = to_json([args, {name: value for name, value in options.items() if name != "timeout_s"}])
         return from_json(
             _result_type(write),
-            await found[0].run.record(found[1], f"agent.{write.__name__}", identity, once, target=agent.name),
+            await found[0].run.record(found[1], label, identity, once, target=agent.name, digest=matched),
         )
 
     return recorded

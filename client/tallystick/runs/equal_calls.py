@@ -3,19 +3,27 @@
 Counting 1, 2, ... is enough until `done()` makes the code skip calls. So a call that follows a "no" of `done(x)` is
 stored as made for x, in the cause of its entries. A call takes the count that was made for its own x first, and passes
 over those that were made for another.
+
+After a "yes", a call takes what was stored at its own place in the code. If that place is unknown, as after an edit, it
+takes what was made for no item: a call that began after the step x had ended is past the block of x.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, fields
 from operator import attrgetter
 from typing import Final
 
+from tallystick.runs import pitfalls
 from tallystick.runs.log import RunLog
+
+ITEM_CHARS: Final = 10
+"""`Origin.within` has this much of the digest of a step."""
 
 SKIPPABLE: Final = "skippable"
 """Stands for the effect of a call inside a step that is itself made in a block of `done()`."""
@@ -69,6 +77,10 @@ class Origin:
         """Return whether this call was made in the block of another item of an outer `done()`."""
         own, other = (dict(each.split(":") for each in text.split(",") if each) for text in (self.within, within))
         return any(own.get(function, step) != step for function, step in other.items())
+
+    def is_in_same_code(self, site: str) -> bool:
+        """Return whether both places are known, and are in one function that has not changed."""
+        return bool(site) and site.split(".")[:2] == self.site.split(".")[:2]
 
     def is_elsewhere(self, site: str) -> bool:
         """Return whether this call was surely made at another place. In a function that has changed, nobody knows."""
@@ -124,19 +136,42 @@ class Origins:
         self._unread: dict[str, dict[int, int]] = defaultdict(dict)
         self._known: dict[str, dict[int, Origin]] = defaultdict(dict)
         self._made_for: dict[tuple[str, str], list[int]] = defaultdict(list)
+        self._begun_seqs: dict[tuple[str, int], int] = {}
+        self._done_seqs: dict[str, int] = {}
         self._reading = asyncio.Lock()
 
-    def add(self, digest: str, count: int, origin: Origin | int) -> None:
-        """Record the origin of a call, or the seq of the entry that has it."""
+    def add(self, digest: str, count: int, origin: Origin | int, seq: int = 0) -> None:
+        """Record the origin of a call, or the seq of the entry that has it. `seq` is that of a note about it."""
+        if seq := origin if isinstance(origin, int) else seq:
+            self._begun_seqs.setdefault((digest, count), seq)
         if isinstance(origin, int):
             self._unread[digest][count] = origin
         elif count not in self._known[digest]:
             self._known[digest][count] = origin
             self._made_for[digest, origin.made_for].append(count)
 
+    def add_done(self, step: str, ended_seq: int) -> None:
+        """Record where a step has ended for which `done()` says yes, by its digest."""
+        self._done_seqs[step[:ITEM_CHARS]] = ended_seq
+
+    def is_for_item(self, digest: str, count: int, within: str) -> bool:
+        """Return whether a call was made between `done(x)` and the end of x, unless the code is `within` x again."""
+        origin, seq = self._known[digest].get(count, Origin()), self._begun_seqs.get((digest, count), math.inf)
+        steps = [origin.made_for[:ITEM_CHARS], *(each.partition(":")[2] for each in origin.within.split(","))]
+        items = [each for each in steps if each and each not in within]
+        return origin is not _COMPACTED and any(seq < self._done_seqs.get(each, math.inf) for each in items)
+
+    def is_only_for(self, digest: str, asked: str) -> bool:
+        """Return whether all stored calls with a digest were made for one step."""
+        return len(self.made_for(digest, asked)) == len(self._known[digest])
+
     def has(self, digest: str) -> bool:
         """Return whether a call with this digest is stored."""
         return digest in self._unread or digest in self._known
+
+    def has_count(self, digest: str, count: int) -> bool:
+        """Return whether an earlier execution has stored this call."""
+        return (digest, count) in self._begun_seqs
 
     async def at(self, seq: int) -> Origin:
         """Return the origin in an entry of the log."""
@@ -169,7 +204,7 @@ class Counts:
         """Take the lowest count that is free: 1, 2, ..."""
         return self._take(digest, self._lowest_free.get(digest, 1))
 
-    async def choose(self, digest: str, wanted: Wanted, origins: Origins) -> int:
+    async def choose(self, digest: str, wanted: Wanted, origins: Origins, label: str, *, is_effect: bool) -> int:
         """Take the count of the same call in an earlier execution, or a new one."""
         if not origins.has(digest):
             return self.next(digest)
@@ -183,10 +218,34 @@ class Counts:
 
         site = wanted.site if wanted.is_done else ""
         kind = (digest, wanted.twins, bool(wanted.asked), wanted.is_done, site, wanted.within)
-        count = first(
-            (*kind, wanted.asked), lambda: origins.made_for(digest, wanted.asked), lambda at: wanted.fits(origin(at))
-        ) or first(kind, lambda: itertools.count(1), lambda at: wanted.fits(origin(at)))
+        unsure: list[int] = []
+
+        def fits(at: int) -> bool:
+            if not wanted.fits(origin(at)):
+                return False
+            if (
+                wanted.is_done
+                and not origin(at).is_in_same_code(site)
+                and origins.is_for_item(digest, at, wanted.within)
+            ):
+                unsure.append(at)
+                return False
+            return True
+
+        count = first((*kind, wanted.asked), lambda: origins.made_for(digest, wanted.asked), fits)
+        count = count or first(kind, lambda: itertools.count(1), fits)
+        if unsure and not origins.has_count(digest, count):
+            pitfalls.place_is_unknown(label)
+            # The code may make this call whatever `done()` says, and no other item has an equal one.
+            if (is_effect or not site) and origins.is_only_for(digest, wanted.asked):
+                del self._candidates[*kind, wanted.asked]
+                self._candidates.pop(kind, None)
+                count = unsure[0]
         return self._take(digest, count)
+
+    def take_if_free(self, digest: str, count: int) -> bool:
+        """Take a certain count, and return whether it was free."""
+        return self._is_free(digest, count) and bool(self._take(digest, count))
 
     def _is_free(self, digest: str, count: int) -> bool:
         return count >= self._lowest_free.get(digest, 1) and (digest, count) not in self._taken_above

@@ -50,11 +50,28 @@ class Failures:
         self._calls = 0
         self._last_calls: dict[int, tuple[BaseException | None, int, str]] = {}
         """The number and name of the last call that was made while each exception, or none, was being handled."""
+        self._last_effects: dict[int, tuple[BaseException | None, int, str]] = {}
+        """The same for the last effect that has finished, with the number of calls that had begun by then."""
 
     def call_begins(self, label: str, handling: BaseException | None) -> None:
         """Record that the code makes a call."""
         self._calls += 1
         self._last_calls[id(handling)] = (handling, self._calls, label)
+
+    def effect_ends(self, label: str, handling: BaseException | None) -> None:
+        """Record that an effect has returned its result."""
+        self._last_effects[id(handling)] = (handling, self._calls, label)
+
+    def effect_while_handling(self, error: BaseException) -> str:
+        """Return the name of an effect that finished while this error was on its way out, as a saga's does; or ""."""
+        chain = {id(each): each for each in self._chain(error)}
+        # Other tasks and threads don't see which error is being handled, so all that follows its call counts too.
+        since = min(
+            (failure.calls_before for each in chain.values() for failure in self._matching(each)), default=self._calls
+        )
+        return next(
+            (label for key, (_, calls, label) in self._last_effects.items() if key in chain or calls > since), ""
+        )
 
     def add(self, error: Exception, notes: list[Note], *, is_waiting: bool) -> None:
         """Record the failure of a call."""

@@ -23,9 +23,13 @@ CANCELLED: Final = "cancelled"
 DIVERGED: Final = "diverged"
 KEPT: Final = "kept"
 HELD: Final = "held"
+WINNER: Final = "winner"
+UNSEEN: Final = "unseen"
+UPCAST: Final = "upcast"
 _FORGOTTEN: Final = "forgotten"
 _KINDS: Final = {
-    NOTE + kind: kind for kind in (FAILURE, WAIT, OBJECT, ASKED, CANCELLED, DIVERGED, KEPT, HELD, _FORGOTTEN)
+    NOTE + kind: kind
+    for kind in (FAILURE, WAIT, OBJECT, ASKED, CANCELLED, WINNER, UNSEEN, UPCAST, DIVERGED, KEPT, HELD, _FORGOTTEN)
 }
 
 

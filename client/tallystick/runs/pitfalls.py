@@ -66,6 +66,23 @@ def asked_done_ahead(label: str) -> None:
     )
 
 
+def place_is_unknown(label: str) -> None:
+    """A call after a "yes" of `done()` equals one that was made for an item, and nothing says if it is that one."""
+    warn_once(
+        f"{label} is called after done() said yes, and an equal call was made while it still said no. The run can't "
+        "know whether that was the same call, since the function has changed or the call is a task of its own. Give "
+        "different calls different arguments, and make calls that don't depend on done() before you ask it"
+    )
+
+
+def closures_may_swap(label: str) -> None:
+    """Equal calls of two closures overlap."""
+    warn_once(
+        f"two calls of step {label} run in parallel with equal arguments, but have captured different values. Those "
+        "don't identify a call, so a replay can swap their results. Pass the value that differs as an argument"
+    )
+
+
 def step_changed(label: str, places: Iterable[str]) -> None:
     """A step has changed its object or an argument."""
     warn_once(

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -29,10 +30,11 @@ from tallystick._model.log import Operation
 from tallystick.errors import TallystickError
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs import pitfalls
+from tallystick.runs.contestants import Contestant, MadeCall, contestants_in
 from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import SKIPPABLE, Origin, Origins
 from tallystick.runs.former_calls import find_former
-from tallystick.runs.identity import call_name, call_parts
+from tallystick.runs.identity import ASK, call_name, call_parts
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
 from tallystick.runs.notes import FAILURE, KEPT, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
@@ -70,6 +72,7 @@ class Call:
         key: that of its notes. Each wait for one question has its own.
         found, failure: its stored step, and the note of its failure.
         outcome_seq: where an earlier execution of this run stored its outcome; otherwise 0.
+        contestants: those of `Agent.first` that it is made in.
         began: its mark in the order of its scope.
         to_forget: the notes of the inner calls whose failure ended its last attempt. They hold until the next attempt
             begins or its own failure is stored, so that a kill before that doesn't give it another attempt.
@@ -92,6 +95,7 @@ class Call:
     found: StoredStep | None = None
     failure: Note | None = None
     outcome_seq: int = 0
+    contestants: tuple[Contestant, ...] = ()
     began: int = 0
     attempts: int = 0
     to_forget: list[Note] = field(default_factory=list)
@@ -106,6 +110,11 @@ class Call:
     def result(self) -> JSON:
         """The stored result."""
         return None if self.found is None else self.found.result
+
+    @property
+    def has_lost(self) -> bool:
+        """Whether it is made in a loser of a race, which every execution cancels at the same place."""
+        return any(each.is_stopped for each in self.contestants)
 
     @property
     def needs_origin(self) -> bool:
@@ -187,7 +196,7 @@ class Replay:
                 self._completed[step.name] = step.ended_seq
         for note in await self.notes.load(steps):
             if note.kind in (FAILURE, WAIT):
-                self.origins.add(note.value["digest"], note.value["count"], Origin.of(note.value["origin"]))
+                self.origins.add(note.value["digest"], note.value["count"], Origin.of(note.value["origin"]), note.seq)
 
     # The path of a call
 
@@ -217,11 +226,16 @@ class Replay:
                 await control.call_begins(call)
             scope.failures.call_begins(call.label, call.caller.handling)
             self.warn_if_past_cancel(scope)
+            call.contestants = contestants_in(scope)
+            for each in call.contestants:
+                await each.call_begins()
             with scope.order.looking():
                 await self._identify(call)
                 if control:
                     control.call_is_identified(call)
                 await self._look_up(call)
+            for each in call.contestants:
+                await each.admit(call.key, has_outcome=call.has_outcome)
             if control:
                 await control.admit(call)
             if call.effect and self.stored.by_name and not (call.has_outcome or call.name in self.stored.by_name):
@@ -233,6 +247,7 @@ class Replay:
                 return
             if not call.caller.is_thread:
                 await scope.order.wait(call.outcome_seq or (call.found.ended_seq if call.found else 0))
+            await _before_outcome(call)
             if call.failure is not None:
                 raise self._raised(call, rebuilt_error(call.failure.value["error"]), call.failure)  # noqa: TRY301
         except BaseException as error:
@@ -254,7 +269,8 @@ class Replay:
                 return
             if isinstance(error, Exception | None):
                 await scope.order.after_kept(call.began)
-            elif isinstance(error, asyncio.CancelledError):
+                await _before_outcome(call)
+            elif isinstance(error, asyncio.CancelledError) and not call.has_lost:
                 scope.cancelled = call.label
         except BaseException as later:
             error = later
@@ -263,6 +279,13 @@ class Replay:
             self._call_ends(call, error)
 
     def _call_ends(self, call: Call, error: BaseException | None) -> None:
+        caller = call.caller
+        for each in call.contestants:
+            each.call_ends(call.key)
+        if call.label == ASK and call.key and call.has_lost and isinstance(error, asyncio.CancelledError):
+            caller.scope.open_questions[call.digest, caller.made_for] = call.count  # as after a timeout
+        if call.effect and error is None:
+            caller.scope.chain[0].failures.effect_ends(call.label, caller.handling)
         if self.control:
             self.control.call_ends(call, error)
 
@@ -273,7 +296,11 @@ class Replay:
         caller, scope = call.caller, call.caller.scope
         count = call.count or scope.open_questions.pop((call.digest, caller.made_for), 0)
         if not count and (scope.asked_done or call.twins):
-            count = await scope.counts.choose(call.digest, caller.wanted(call.twins), self.origins)
+            count = await scope.counts.choose(
+                call.digest, caller.wanted(call.twins), self.origins, call.label, is_effect=bool(call.effect)
+            )
+        if not count and call.contestants:
+            count = call.contestants[0].own_count(call.digest)
         call.count = count or scope.counts.next(call.digest)
         if call.step and self.stored.by_name and (former := await find_former(call, self.run_name, self.stored)):
             _, call.digest, call.count = call_parts(former.name)
@@ -292,6 +319,8 @@ class Replay:
         if call.effect and (kept := self.notes.get(KEPT, digest_of(call.name))):
             call.name = kept.value["stored"]
         scope.record_call(call.name)
+        for each in call.contestants:
+            each.call_is_identified(call.key, MadeCall(call.digest, count, call.name, call.is_question))
         if (stored := self.stored.by_name.get(call.name)) is not None:
             self.divergence.asked_for(stored)
         elif call.step and not self.divergence.first_new:
@@ -449,6 +478,11 @@ class Replay:
         if scope.cancelled and not ((task := asyncio.current_task()) and task.cancelling()):
             pitfalls.call_was_cancelled(scope.cancelled)
             scope.cancelled = ""
+
+
+async def _before_outcome(call: Call) -> None:
+    for each in call.contestants:
+        await each.before_outcome(call.key, call.outcome_seq or (0 if call.has_outcome else math.inf))
 
 
 def _check_asked_ahead(call: Call) -> None:

@@ -8,6 +8,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Final, cast
 
+from tallystick._inspection.closures import has_other_closure
 from tallystick._inspection.stacks import calling_line
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -68,6 +69,7 @@ class Run:
         self.effect_seed = ""
         self._once = OnceSteps(replay, asking)
         self._counted_steps: set[tuple[Scope, str]] = set()
+        self._running: dict[str, list[object]] = {}
         self._has_steps = False
         self._own_use = ""
         self._has_state = asyncio.Lock()
@@ -131,15 +133,32 @@ class Run:
 
         describe = self._once.describe if step.once_per else self._describe
         with self._alone(caller.scope, step.label) if step.identified_by == () else nullcontext():
-            return await replay.call(describe(caller, step_call), make)
+            call = describe(caller, step_call)
+            with self._comparing_closures(call, step.function):
+                return await replay.call(call, make)
+
+    @contextmanager
+    def _comparing_closures(self, call: Call, function: object) -> Iterator[None]:
+        """Warn if an equal call is running whose function has captured other values."""
+        key = call.digest + call.caller.made_for  # `done()` distinguishes the calls of its items.
+        running = self._running.setdefault(key, [])
+        if running and has_other_closure(running[-1], function):
+            pitfalls.closures_may_swap(call.label)
+        running.append(function)
+        try:
+            yield
+        finally:
+            running.remove(function)
+            if not running:
+                del self._running[key]
 
     @contextmanager
     def _alone(self, scope: Scope, label: str) -> Iterator[None]:
-        """Refuse calls that overlap and that only their order tells apart, since that order is chance."""
+        """Refuse calls that overlap and that only their order distinguishes, since that order is chance."""
         if (scope, label) in self._counted_steps:
             raise Invalid(
                 f"step {label} has identified_by=() and is called while its earlier call is still running, so a replay "
-                "could swap their results. Name a parameter that tells the calls apart in identified_by",
+                "could swap their results. Name a parameter that distinguishes the calls in identified_by",
                 metadata={"step": label},
             )
         self._counted_steps.add((scope, label))
@@ -176,7 +195,10 @@ class Run:
 
         async def look(_key: str = "") -> bool:
             begun = await self.replay.log.find(name)
-            return begun is not None and begun.is_completed
+            if begun is None or not begun.is_completed:
+                return False
+            self.replay.origins.add_done(digest_of(name), begun.ended_seq)
+            return True
 
         if self.workflow:  # The answer is stored, so every execution makes the same calls.
             return bool(await self.record(scope, "done", name, look))
@@ -188,7 +210,14 @@ class Run:
     # Other calls
 
     async def record(
-        self, scope: Scope, label: str, identity: JSON, effect: Callable[[str], Awaitable[JSON]], *, target: JSON = None
+        self,
+        scope: Scope,
+        label: str,
+        identity: JSON,
+        effect: Callable[[str], Awaitable[JSON]],
+        *,
+        target: JSON = None,
+        digest: str = "",
     ) -> JSON:
         """Make a call of the client once in this run, and return its kept result in later executions.
 
@@ -196,6 +225,7 @@ class Run:
             identity: distinguishes it from other calls with this label.
             effect: gets a key that is the same in every execution. It must be safe to repeat with that.
             target: what the call acts on, if it must not be repeated with other arguments unnoticed.
+            digest: that of a stored call which stands for this one, whatever its identity.
         """
         self.check_running()
         calling_loop = asyncio.get_running_loop()
@@ -203,13 +233,19 @@ class Run:
         async def keyed(effect_key: str) -> JSON:
             return await _on_loop(calling_loop, lambda: effect(effect_key))
 
-        return await self.call(scope, label, identity, lambda call: self.replay.store(call, keyed), target)
+        return await self.call(scope, label, identity, lambda call: self.replay.store(call, keyed), target, digest)
 
     async def call(
-        self, scope: Scope, label: str, identity: JSON, make: Callable[[Call], Awaitable[JSON]], target: JSON = None
+        self,
+        scope: Scope,
+        label: str,
+        identity: JSON,
+        make: Callable[[Call], Awaitable[JSON]],
+        target: JSON = None,
+        digest: str = "",
     ) -> JSON:
         """Do `Replay.call` on the run's event loop. The code may have used another blocking client."""
-        call = Call(scope.caller(), label, call_digest(label, scope.inside, identity))
+        call = Call(scope.caller(), label, digest or call_digest(label, scope.inside, identity))
         call.effect = "" if target is None else digest_of(target)
         return await _on_loop(self.loop, lambda: self.replay.call(call, make))
 

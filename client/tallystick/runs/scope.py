@@ -19,7 +19,7 @@ from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs import pitfalls
 from tallystick.runs.current import CURRENT as CURRENT
-from tallystick.runs.equal_calls import Counts, Wanted
+from tallystick.runs.equal_calls import ITEM_CHARS, Counts, Wanted
 from tallystick.runs.failures import Failures
 
 if TYPE_CHECKING:
@@ -115,7 +115,9 @@ class Scope:
         if scope is not self:
             return Caller(self, is_thread, sys.exception())
         *around, (_, step, is_done) = answers
-        within = ",".join(f"{digest_of(each.label)[:6]}:{each.step[:10]}" for each in around if not each.is_done)
+        within = ",".join(
+            f"{digest_of(each.label)[:6]}:{each.step[:ITEM_CHARS]}" for each in around if not each.is_done
+        )
         return Caller(self, is_thread, sys.exception(), step, is_done, call_site(caller_thread.get()), within)
 
 

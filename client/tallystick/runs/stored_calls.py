@@ -33,6 +33,11 @@ class StoredCall:
     origin: Origin = Origin()  # noqa: RUF009 - it is frozen
 
     @property
+    def seq(self) -> int:
+        """Where an earlier execution began it, or 0."""
+        return self.step.begun_seq if self.step else 0
+
+    @property
     def short_name(self) -> str:
         """Its name without that of the run: `shop.pay:DIGEST:1`."""
         return ":".join(map(str, call_parts(self.name)))
@@ -63,6 +68,10 @@ class StoredCalls:
         """Return whether an earlier execution made a call with this label."""
         return stored_label(label) in self._earlier
 
+    def with_label(self, label: str) -> list[StoredCall]:
+        """Return the calls of earlier executions that have a label, in the order in which they began."""
+        return self._earlier.get(stored_label(label), [])
+
     def add_inner(self, name: str, origin: Origin) -> None:
         """Record a call inside a step, for the next attempt at that step."""
         stored = self.by_name.setdefault(name, StoredCall(name, digest_of(name)))
@@ -81,6 +90,16 @@ class StoredCalls:
             each.unasked[label] = _left(each, calls)  # The list only shrinks, so a loop takes linear time.
             found += each.unasked[label]
         return found
+
+    async def unasked_after(self, scope: Scope, name: str) -> list[StoredCall]:
+        """Return the unasked calls of a scope that earlier executions began after a certain call, the newest first."""
+        if (first := self.by_name.get(name)) is None or first.step is None:
+            return []
+        calls = {each for label in self._earlier for each in await self.unasked(scope, label)}
+        own = [
+            each for each in calls if "".join(each.origin.outer_ids[-1:]) == scope.id and not each.origin.is_skippable
+        ]
+        return sorted((each for each in own if each.seq > first.seq), key=lambda each: -each.seq)
 
     def may_be_inside_asked_step(self, stored: StoredCall, scope: Scope) -> bool:
         """0.3.0 stored no outer steps. Return whether a call began during a step that this execution has asked for."""

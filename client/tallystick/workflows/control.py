@@ -13,6 +13,7 @@ from tallystick._model.json import JSON
 from tallystick.errors import Invalid, QuotaExceeded, Reason
 from tallystick.runs.identity import ASK
 from tallystick.runs.log import AgentLog
+from tallystick.runs.races import FIRST
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK
@@ -30,7 +31,7 @@ RUN_CALLS: Final = 10_000
 RECEIVE: Final = "agent.receive"
 SLEEP: Final = "agent.sleep"
 _WAITS: Final = frozenset({RECEIVE, SLEEP, "run.result", ASK})
-_COUNTED: Final = frozenset({RECEIVE, SLEEP, "agent.now", "agent.random_id", "agent.read"})
+_COUNTED: Final = frozenset({RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read"})
 """Equal calls of these have different outcomes, and only their order says which one is whose."""
 
 
@@ -90,6 +91,7 @@ class WorkflowControl:
         finally:
             await self._suspension.check_not_held(scope)
         await self._output.flush()  # Before the result is stored, since a kept step emits nothing again.
+        await scope.run.replay.notes.write()
         await self._suspension.check_not_over()
         return result
 

@@ -43,6 +43,7 @@ from tallystick.workflows.code import Code
 from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.hold import Hold
 from tallystick.workflows.output import Output, OutputWriter
+from tallystick.workflows.saves import Saves
 from tallystick.workflows.store import Duration
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Suspended, steps_name
@@ -147,6 +148,7 @@ class Execution:
             self._replay.skips_pauses = True
             self.suspension.press()
         self._last_kept = ""
+        self.saves: Final = Saves(self._replay)
 
     # For the worker
 
@@ -327,7 +329,13 @@ class Execution:
         logger.warning("run %s of agent %s has failed with %s", self.id, self.agent[1], what)
         if test := UNDER_TEST.get():
             test.errors[self.agent[1], self.id] = error
-        return {"error": stored_error(error), "forget": list(forget), "traceback": "".join(traceback.format_list(own))}
+        effect = scope.failures.effect_while_handling(raised)
+        return {
+            "error": stored_error(error),
+            "forget": list(forget),
+            **({"cleanup": effect} if effect else {}),
+            "traceback": "".join(traceback.format_list(own)),
+        }
 
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
         self.run.has_ended = True
@@ -350,7 +358,7 @@ class Execution:
             status=status,
             result=await self.store.values.store(result, None),
             read_seq=0 if self._oldest_read is None else self._oldest_read + 1,
-            unseen=() if status == workflow_pb2.RUN_STATUS_FAILED else self.waits.unseen,  # A retry gets them.
+            unseen=() if status == workflow_pb2.RUN_STATUS_FAILED else self.waits.unseen(),  # A retry gets them.
             actor=self.store.actor,
         )
         async with self.gate.write():  # A pause writes under the run's lease, which this ends.

@@ -15,7 +15,7 @@ from tallystick._model.json import JSON, check_text
 from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import without_shape
 from tallystick._util.must_await import must_await
-from tallystick.errors import Compacted, Conflict, Invalid, Reason, TallystickError
+from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, TallystickError
 from tallystick.runs.json_conversion import Types, log_message_loss
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
@@ -144,6 +144,8 @@ class RunHandle(Generic[ResultT]):
     async def retry(self) -> None:
         """Queue a failed run again. It keeps its results, and forgets only the error that ended it.
 
+        Steps that the run has undone still count as done, so this logs a warning if an effect followed that error.
+
         Raises:
             Conflict: `RUN_CONFLICT`, the run has not failed.
             Compacted: retention has removed a state that the run had read.
@@ -154,12 +156,21 @@ class RunHandle(Generic[ResultT]):
             return (await store.get(self._agent, self._id, is_brief=True)).run.retries
 
         async def write(_key: str) -> None:
+            cleanup = await self._cleanup()
             request = workflow_pb2.RetryRunRequest(agent=store.ref(self._agent), id=self._id, retries=retries)
             if (await store.write(lambda stub: stub.RetryRun, request)).has_later_writes:
                 logger.warning(
                     "agent %s has been written to since run %s failed; the run still sees the states that it read then",
                     self._agent,
                     self._id,
+                )
+            if cleanup:
+                logger.warning(
+                    "run %s of agent %s called %s after the error that ended it. If that undid earlier steps, a retry "
+                    "still counts them as done. End a saga with GiveUp, and start a new run to try it again",
+                    self._id,
+                    self._agent,
+                    cleanup,
                 )
 
         retries = cast("int", await recorded("run.retries", [self._agent, self._id], read))
@@ -237,6 +248,14 @@ class RunHandle(Generic[ResultT]):
                 if response.is_last:
                     yield OutputEvent(run.outputs, "end", STATUSES[run.status].value)
                     return
+
+    async def _cleanup(self) -> str:
+        """Return the name of an effect that a failed run made while it handled its error, or ""."""
+        run = (await self._store.get(self._agent, self._id)).run
+        if STATUSES[run.status] is RunStatus.FAILED:
+            with suppress(Refused):  # A caller may retry a run without being able to read a large error.
+                return str(cast("dict[str, Any]", await self._store.load(run.result)).get("cleanup", ""))
+        return ""
 
     def _follow(self, request: workflow_pb2.FollowRunRequest) -> AsyncGenerator[workflow_pb2.FollowRunResponse, None]:
         return self._store.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)

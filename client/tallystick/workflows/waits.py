@@ -16,7 +16,7 @@ from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.identity import NOTE, call_name
-from tallystick.runs.notes import ASKED, WAIT
+from tallystick.runs.notes import ASKED, UNSEEN, WAIT
 from tallystick.runs.questions import Question, Questions, check_answer
 from tallystick.runs.replay import Call
 from tallystick.runs.retry import mark_final
@@ -40,11 +40,7 @@ _OVER: Final = 0
 
 
 class Waits:
-    """The waits of one execution. Their deadlines are stored, so they count across executions.
-
-    Attributes:
-        unseen: the names of the calls of `receive` that may have taken a message and have not returned it.
-    """
+    """The waits of one execution. Their deadlines are stored, so they count across executions."""
 
     def __init__(
         self,
@@ -57,10 +53,14 @@ class Waits:
         suspension: Suspension,
         cancellation: Cancellation,
     ) -> None:
-        self.unseen: Final[dict[str, None]] = {}
+        self._unseen: dict[str, None] = {}
         self._run, self._replay, self._stored, self._store, self._people = run, run.replay, stored, store, people
         self._lease, self._code, self._suspension, self._cancellation = lease, code, suspension, cancellation
         self._spare_receives: WeakKeyDictionary[Scope, list[int]] = WeakKeyDictionary()
+
+    def unseen(self) -> list[str]:
+        """Return the names of the calls of `receive` that may have taken a message and have not returned it."""
+        return list(self._unseen | dict.fromkeys(note.value["call"] for note in self._replay.notes.of_kind(UNSEEN)))
 
     async def now_unix_ms(self) -> int:
         """Return cluster time."""
@@ -127,19 +127,23 @@ class Waits:
             timeout_s = milliseconds("timeout_s", timeout_s) / 1000
         scope = cast("Scope", CURRENT.get())
         digest = digest_of([RECEIVE, scope.inside])
-        spare = self._spare_receives.setdefault(scope, [])
+        spare, notes = self._spare_receives.setdefault(scope, []), self._replay.notes
         count = spare.pop() if spare else scope.counts.next(digest)
         name = call_name(self._run.name, RECEIVE, digest, count)
-        self.unseen[name] = None  # The end of the run puts back a message that was taken and never returned.
+        self._unseen[name] = None  # The end of the run puts back a message that was taken and never returned.
         try:
             call = Call(scope.caller(), RECEIVE, digest, is_question=True, count=count)
             message = await self._replay.call(call, lambda _: self._take_message(call, timeout_s))
         except (asyncio.CancelledError, Cancelled):  # If it has taken a message, the next `receive` gets that.
             spare[:] = sorted([*spare, count], reverse=True)
+            if scope.inside and notes.get(UNSEEN, digest_of(name)) is None:  # A later execution skips the step.
+                notes.add(UNSEEN, digest_of(name), {"call": name})
             raise
         if self._code.future is not None and self._code.future.done():  # The function has left this task behind.
             raise suspended()
-        del self.unseen[name]
+        del self._unseen[name]
+        if (note := notes.get(UNSEEN, digest_of(name))) is not None:
+            notes.withdraw([note])
         return message
 
     async def answer(self, call: Call, question: Question, timeout_s: float | None) -> JSON:

@@ -397,3 +397,8 @@ def rejected(agent):
 def test_an_error_that_is_false_is_raised_like_any_other(client):
     with client.worker(rejected), pytest.raises(RejectedError):
         client.agent("false").start(rejected).result(timeout_s=WITHIN_S)
+
+
+def test_the_blocking_client_refuses_a_race(client):
+    with pytest.raises(tallystick.Invalid, match="needs the async client"):
+        client.agent("racer").run(lambda agent: agent.first(a=lambda: 1))

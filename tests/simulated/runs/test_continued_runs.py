@@ -648,3 +648,66 @@ def test_continuing_is_logged_with_the_way_to_begin_again(world, caplog):
     assert world.play(nightly) == ["ConnectionError", "ok"]
     (line,) = [each for each in caplog.messages if "continues" in each]
     assert "with 1 kept results; resume=False begins again" in line
+
+
+def edited_campaign(world, body):
+    """Return a program that has another number of comment lines in each execution."""
+
+    async def program(agent):
+        names = {"world": world, "asyncio": asyncio}
+        exec("async def campaign():\n" + "    # A comment.\n" * world.execution + body, names)  # noqa: S102
+        await names["campaign"]()
+
+    return program
+
+
+@pytest.mark.slow(keep=2)
+@pytest.mark.parametrize("customers", [["ann", "bob"], ["ann"]])
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_a_call_after_the_loop_gets_no_customers_voucher_after_an_edit(world, caplog, customers, is_stored):
+    body = f"""
+    for customer in {customers}:
+        if not await world.send.done(customer):
+            await world.send(customer, await world.voucher())
+    world.kill({int(not is_stored)})
+    own = await world.voucher()
+    world.kill()
+    await world.do(own)
+    """
+    assert world.play(edited_campaign(world, body)) == ["Killed", "ok"]
+    assert world.effects[-1] == f"V{len(customers) + 1}"
+    assert ("can't know whether" in caplog.text) != is_stored
+
+
+def test_a_call_that_is_a_task_gets_no_customers_voucher(world, monkeypatch):
+    # On a real event loop such a call has no place. Here it would have that of the simulated loop.
+    monkeypatch.setattr("tallystick.runs.scope.call_site", lambda *_: "")
+
+    async def campaign(agent):
+        for customer in ("ann", "bob"):
+            if not await world.send.done(customer):
+                await world.send(customer, await asyncio.create_task(world.voucher()))
+        await world.do(await asyncio.create_task(world.voucher()))
+        world.kill()
+
+    assert world.play(campaign) == ["Killed", "ok"]
+    assert world.effects[2:] == ["V3"]
+
+
+def test_an_edit_does_not_repeat_an_effect_that_is_made_whatever_done_says(world):
+    @step
+    async def bill(customer, *, effect_key):
+        world.effects.append(customer)
+
+    world.bill = bill
+    body = """
+    for customer in ("ann", "bob"):
+        is_done = await world.send.done(customer)
+        await world.bill(customer)
+        await world.bill(customer)
+        if not is_done:
+            await world.send(customer)
+    world.kill()
+    """
+    assert world.play(edited_campaign(world, body)) == ["Killed", "ok"]
+    assert world.effects == ["ann", "ann", ("ann", None), "bob", "bob", ("bob", None)]

@@ -3,11 +3,13 @@
 from tallystick import Agent
 from tallystick.agents.workflow_agent import WorkflowAgent
 
-RECORD_THEMSELVES = {"ask", "now", "random_id", "receive", "run", "schedule", "send", "sleep", "start", "unschedule"}
+RECORD_THEMSELVES = {
+    *("ask", "first", "now", "random_id", "receive", "run", "schedule", "send", "sleep", "start", "unschedule")
+}
 CALL_WRAPPED_METHODS = {"get_state", "history", "rehydrate", "rehydrate_as"}
 STORE_NOTHING = {
     *("branch", "check_versions", "client", "epoch", "executor", "get_run", "name", "namespace", "observed"),
-    *("on_branch", "upcast", "use_run"),
+    *("on_branch", "use_run"),
 }
 UNRECORDED = {"describe_lease", "lease", "pause", "release_lease", "states", "steps"}
 """Released programs may use these outside steps, so they can't be refused. Add no name here."""

@@ -207,3 +207,64 @@ async def test_a_client_that_redacts_stores_no_secret_of_a_run(cluster, client, 
     stored = repr([await seen.info(), await output_of(seen), [each async for each in client.agent("a").log()]])
     assert all(word in stored for word in ("argument", "message", "refused"))
     assert KEY not in stored + caplog.text
+
+
+@tallystick.workflow
+async def look_up_balances(agent, customers, is_parallel, is_argument):
+    async def balance(customer):
+        @tallystick.step
+        async def look_up(argument):
+            return customer
+
+        return await look_up(customer if is_argument else None)
+
+    return (
+        await asyncio.gather(*map(balance, customers)) if is_parallel else [await balance(each) for each in customers]
+    )
+
+
+@simulated()
+async def test_only_parallel_closures_that_nothing_tells_apart_get_a_warning(cluster, client, caplog):
+    for arguments in (("ab", False, False), ("ab", True, True), ("aa", True, False)):
+        await client.agent("a").run(look_up_balances, *arguments)
+    assert pitfalls(caplog) == []
+    await client.agent("a").run(look_up_balances, "ab", is_parallel=True, is_argument=False)
+    (warning,) = pitfalls(caplog)
+    assert "as an argument" in warning
+
+
+@tallystick.step(attempts=1)
+async def book_part(part, *, effect_key):
+    if part == "car":
+        raise ConnectionError
+
+
+@tallystick.workflow
+async def book_trip(agent, cleanup):
+    await book_part("flight")
+    try:
+        await book_part("car")
+    except ConnectionError as error:
+        if cleanup == "no effect":
+            await note("failed")
+        elif cleanup == "in a task":
+            await asyncio.gather(book_part("no flight"))
+        else:
+            await book_part("no flight")
+        await agent.sleep(10)
+        if cleanup == "other error":
+            raise ValueError from error
+        if cleanup != "handled":
+            raise
+    raise ValueError
+
+
+@pytest.mark.slow(keep=1)
+@pytest.mark.parametrize("cleanup", ["effect", "in a task", "other error", "no effect", "handled"])
+@simulated()
+async def test_retry_warns_if_an_effect_finished_while_the_final_error_was_handled(cluster, client, caplog, cleanup):
+    async with client.worker(book_trip):
+        run = await client.agent("a").start(book_trip, cleanup)
+        await has_status(run, "failed")
+    await run.retry()
+    assert ("still counts them as done" in caplog.text) == (cleanup not in ("no effect", "handled"))

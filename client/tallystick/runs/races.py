@@ -1,0 +1,123 @@
+"""`Agent.first`: a race between coroutines that has the same winner in every execution of a run."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Coroutine, Mapping
+from functools import partial
+from typing import Any, Final, TypeAlias, cast
+
+from tallystick._model.digests import digest_of
+from tallystick.causality.read_tracker import caller_thread
+from tallystick.errors import Invalid
+from tallystick.runs.contestants import Contestant
+from tallystick.runs.notes import WINNER
+from tallystick.runs.scope import CURRENT, Scope, outside_runs
+from tallystick.runs.stored_calls import StoredCall
+
+FIRST: Final = "agent.first"
+
+_Coroutines: TypeAlias = Mapping[str, Coroutine[Any, Any, Any]]
+
+logger = logging.getLogger(__name__)
+
+
+async def first(key: str, coroutines: _Coroutines) -> tuple[str, Any]:
+    """Return the name and the result of the coroutine that ends first. See `Agent.first`."""
+    try:
+        scope = _checked_scope(key, coroutines)
+        run, keep = scope.run, scope.run.replay.keep
+        # Its begin and its end are calls, so they are counted, ordered and cancelled as all calls are.
+        begin = await run.call(scope, FIRST, [key, *sorted(coroutines)], lambda call: keep(call, call.name))
+        race_key, to_replay = digest_of(begin), []
+        if run.replay.notes.get(WINNER, race_key) is None:
+            with outside_runs(), scope.order.looking():
+                to_replay = await run.replay.stored.unasked_after(scope, cast("str", begin))
+    except BaseException:
+        for each in (key, *coroutines.values()):
+            if isinstance(each, Coroutine):
+                each.close()
+        raise
+    name, task = await _Race(scope, race_key, coroutines, to_replay).run()
+    await run.call(scope, f"{FIRST}.winner", race_key, lambda call: keep(call, name))
+    return name, task.result()
+
+
+def _checked_scope(key: object, coroutines: Mapping[str, object]) -> Scope:
+    if caller_thread.get() is not None:
+        raise Invalid(
+            "agent.first needs the async client, since a thread that loses can't be cancelled. To limit a wait, give "
+            "it a timeout_s. To let threads race, do that inside one step, which stores the winner's result"
+        )
+    if not (isinstance(key, str) and coroutines and all(isinstance(each, Coroutine) for each in coroutines.values())):
+        raise Invalid(
+            "agent.first takes coroutines by name, as in agent.first(fast=ask_fast(), slow=ask_slow()). "
+            "Don't await them, and create tasks or call `gather` inside an `async def`"
+        )
+    scope = CURRENT.get()
+    if scope is None or scope.run.loop is not asyncio.get_running_loop():
+        raise Invalid("agent.first stores its winner with a run: call it in an async workflow, run or step")
+    scope.run.check_running()
+    return scope
+
+
+class _Race:
+    """One race in one execution. The note of its winner is stored before any call that follows, such as a cleanup."""
+
+    def __init__(self, scope: Scope, key: str, coroutines: _Coroutines, to_replay: list[StoredCall]) -> None:
+        self._notes, self._key = scope.run.replay.notes, key
+        self._caller = cast("asyncio.Task[Any]", asyncio.current_task())
+        self._cancels = self._caller.cancelling()
+        note = self._notes.get(WINNER, key)
+        self._winner: str | None = note.value["winner"] if note else None
+        rivals: list[Contestant] = []
+        self._contestants: dict[str, Contestant] = {}
+        for name, coroutine in coroutines.items():
+            earlier, has_lost = note.value["calls"][name] if note else None, self._winner not in (None, name)
+            self._contestants[name] = each = Contestant(scope, coroutine, rivals, to_replay, earlier, has_lost=has_lost)
+            each.task.add_done_callback(partial(self._ended, name))
+
+    async def run(self) -> tuple[str, asyncio.Task[Any]]:
+        """Return the winner's name and task, once the losers have cleaned up."""
+        stopping = []
+        if self._winner is not None:
+            winner = self._contestants[self._winner]
+            with outside_runs():
+                stopping = [asyncio.create_task(each.stop_as_before(winner)) for each in self._losers()]
+        try:
+            await asyncio.gather(*(each.task for each in self._contestants.values()), return_exceptions=True)
+        finally:
+            for task in stopping:
+                task.cancel()
+        for name, each in self._contestants.items():
+            if _ends_execution(each.task):
+                each.task.result()
+            if name != self._winner and not each.task.cancelled() and (error := each.task.exception()):
+                logger.warning("a loser of agent.first has ended with %s, which is not raised", type(error).__name__)
+        if self._winner is None:
+            raise asyncio.CancelledError
+        return self._winner, self._contestants[self._winner].task
+
+    def _losers(self) -> list[Contestant]:
+        return [each for name, each in self._contestants.items() if name != self._winner]
+
+    def _ended(self, name: str, task: asyncio.Task[Any]) -> None:
+        if self._caller.cancelling() > self._cancels:
+            return  # The whole race is cancelled, and `gather` has passed that on.
+        if _ends_execution(task):
+            for each in self._contestants.values():
+                each.stop()
+        elif self._winner is None and not self._contestants[name].is_stopped:
+            self._winner = name
+            calls = {
+                name: {key: list(call) for key, call in each.calls.items()} for name, each in self._contestants.items()
+            }
+            self._notes.add(WINNER, self._key, {"winner": name, "calls": calls})
+            for each in self._losers():
+                each.stop()
+
+
+def _ends_execution(task: asyncio.Task[Any]) -> bool:
+    """Return whether a task has raised something like `Suspended`, which is no outcome."""
+    return not (task.cancelled() or isinstance(task.exception(), Exception | None))

@@ -1,0 +1,385 @@
+"""`agent.first` has the same winner in every execution, and its losers get equally far."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+import tallystick
+from tallystick.runs.json_conversion import to_json
+from tallystick.runs.log import AgentLog
+from tallystick.runs.pitfalls import warn_once
+from tallystick.workflows.waits import Waits
+from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
+
+PROGRAM = {}
+
+
+@pytest.fixture(autouse=True)
+def _replays_give_no_warning(caplog):
+    warn_once.cache_clear()
+    yield
+    loggers = ("tallystick.runs.pitfalls", "tallystick.runs.divergence", "asyncio")
+    assert [each.message for each in caplog.get_records("call") if each.name in loggers] == []
+
+
+@tallystick.workflow(strict=True)
+async def racing(agent):
+    PROGRAM["executions"] += 1
+    result = to_json(await PROGRAM["function"](agent))
+    await note(["result", result])
+    await agent.sleep(10, key="replay")
+    await charge("last")
+    return result
+
+
+@tallystick.step
+async def answer_after(value, seconds):
+    await asyncio.sleep(seconds)
+    return value
+
+
+@tallystick.step
+async def charge(what, seconds=0, *, effect_key):
+    if (what, effect_key) not in happened:
+        happened.append((what, effect_key))
+    await asyncio.sleep(seconds)
+    return effect_key
+
+
+def charged():
+    return [each[0] for each in happened if isinstance(each, tuple)]
+
+
+async def started(client, function):
+    PROGRAM.update(function=function, executions=0)
+    return await client.agent("a").start(racing)
+
+
+async def result_of(run):
+    """Return the result, which every execution must have had."""
+    result = await run.result(timeout_s=55)
+    assert PROGRAM["executions"] > 1
+    assert all(each[1] == result for each in happened if isinstance(each, list))
+    return result
+
+
+async def replayed(client, function):
+    async with client.worker(racing):
+        return await result_of(await started(client, function))
+
+
+@simulated()
+async def test_the_winner_wins_again_although_the_loser_is_faster_in_the_replay(cluster, client):
+    async def contestant(seconds, afterwards_s):
+        value = await answer_after(seconds, seconds)
+        await asyncio.sleep(afterwards_s)
+        return value
+
+    assert await replayed(client, lambda agent: agent.first(a=contestant(0, 1.5), b=contestant(1, 1))) == ["a", 0]
+
+
+@simulated()
+async def test_equal_calls_of_the_winner_the_loser_and_later_code_keep_their_results(cluster, client):
+    async def contestant(is_late, seconds):
+        await asyncio.sleep(is_late)
+        key = await charge("equal")
+        await answer_after(None, seconds)
+        return key
+
+    async def program(agent):
+        is_replay = PROGRAM["executions"] > 1
+        _, key = await agent.first(a=contestant(is_replay, 2), b=contestant(not is_replay, 9))
+        return [key, await charge("equal")]
+
+    assert len(set(await replayed(client, program))) == 2
+    assert charged() == ["equal"] * 3 + ["last"]
+
+
+@simulated()
+async def test_a_loser_makes_no_call_in_the_replay_that_it_had_not_come_to(cluster, client):
+    async def late():
+        await asyncio.sleep(5 if PROGRAM["executions"] == 1 else 0)
+        await charge("equal")
+
+    async def program(agent):
+        await agent.first(timer=asyncio.sleep(1), late=late())
+        return await charge("equal")
+
+    await replayed(client, program)
+    assert charged() == ["equal", "last"]
+
+
+@simulated()
+async def test_waits_suspend_the_run_and_a_loser_keeps_what_it_has_collected(cluster, client):
+    async def program(agent):
+        async def collect():
+            while True:
+                items.append(await agent.receive())
+
+        items = []
+        name, _ = await agent.first(collect=collect(), deadline=agent.sleep(10))
+        await note("closed")
+        return [name, items, await agent.receive()]
+
+    async with client.worker(racing):
+        run = await started(client, program)
+        await has_status(run, "waiting")
+        await client.agent("a").send("soup")
+        await has_happened("closed")
+        await client.agent("a").send("late")
+        assert await result_of(run) == ["deadline", ["soup"], "late"]
+
+
+@pytest.mark.slow(keep=1)
+@pytest.mark.parametrize("is_in_step", [False, True])
+@pytest.mark.parametrize("receives_again", [False, True])
+@simulated()
+async def test_a_receive_that_loses_after_it_took_a_message_gives_it_back(
+    cluster, client, monkeypatch, is_in_step, receives_again
+):
+    taken, take = asyncio.Event(), Waits._take_message
+
+    async def take_and_lose(*args):
+        message = await take(*args)
+        taken.set()
+        await asyncio.sleep(0)
+        return message
+
+    async def program(agent):
+        async def race():
+            name, _ = await agent.first(message=agent.receive(), other=taken.wait())
+            return [name, await agent.receive() if receives_again else None]
+
+        return await (tallystick.step(race) if is_in_step else race)()
+
+    monkeypatch.setattr(Waits, "_take_message", take_and_lose)
+    await client.agent("a").send("hello")
+    assert await replayed(client, program) == ["other", "hello" if receives_again else None]
+    happened.clear()
+    assert await replayed(client, lambda agent: agent.receive(timeout_s=0)) == (None if receives_again else "hello")
+
+
+@simulated()
+async def test_a_question_that_has_lost_is_not_asked_twice(cluster, client):
+    async def program(agent):
+        while (won := await agent.first(answer=agent.ask("Fine?"), remind=agent.sleep(5)))[0] == "remind":
+            await note("reminded")
+        return won
+
+    async with client.worker(racing):
+        run = await started(client, program)
+        await has_happened("reminded", 2)
+        await has_status(run, "waiting")
+        (question,) = [each async for each in client.questions()]
+        await client.answer(question.id, value=True)
+        assert await result_of(run) == ["answer", True]
+
+
+@simulated()
+async def test_a_winner_that_fails_raises_its_error_and_a_retry_continues_only_it(cluster, client):
+    @tallystick.step(attempts=1)
+    async def flaky():
+        await asyncio.sleep(1)
+        if PROGRAM["executions"] == 1:
+            raise ConnectionError
+
+    async def winner(agent):
+        await flaky()
+        return await agent.receive()
+
+    async with client.worker(racing):
+        run = await started(client, lambda agent: agent.first(a=winner(agent), b=charge("b", 2)))
+        with pytest.raises(ConnectionError):
+            await run.result(timeout_s=55)
+        await run.retry()
+        await has_status(run, "waiting")
+        await client.agent("a").send("hello")
+        assert await result_of(run) == ["a", "hello"]
+
+
+@simulated()
+async def test_a_loser_stops_although_its_step_catches_the_cancel(cluster, client):
+    @tallystick.step
+    async def stubborn():
+        with suppress(asyncio.CancelledError):
+            await charge("inner", 9)
+
+    async def loser():
+        await stubborn()
+        await charge("never")
+
+    assert await replayed(client, lambda agent: agent.first(a=answer_after(1, 1), b=loser())) == ["a", 1]
+    assert charged() == ["inner", "last"]
+
+
+async def booking(name, wait):
+    try:
+        await charge(f"book {name}")
+        return await wait()
+    except asyncio.CancelledError:
+        await charge(f"undo {name}", 0.2)
+        raise
+
+
+async def nested_races(agent):
+    async def two_calls():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(answer_after("x", 20))
+            group.create_task(answer_after("y", 0.1))
+
+    async def inner():
+        await agent.first(b=booking("b", two_calls), c=answer_after("c", 0.5))
+        await agent.first(d=booking("d", two_calls), e=answer_after("e", 20))
+
+    return list(await agent.first(a=booking("a", lambda: answer_after("a", 5)), inner=inner()))
+
+
+async def races_in_a_step(agent):
+    @tallystick.step
+    async def outer():
+        return await nested_races(agent)
+
+    return await outer()
+
+
+BOOKED = ["book a", "book b", "book d", "undo b", "undo d"]
+
+
+def stop_at(monkeypatch, point):
+    """Let an execution stand still before or after one of its writes."""
+    step, passed = AgentLog.step, []
+
+    async def pass_point():
+        passed.append(None)
+        if len(passed) > point and "killed" not in happened:
+            happened.append("stopped")
+            await asyncio.Event().wait()
+
+    async def stopping(*args, **options):
+        await pass_point()
+        result = await step(*args, **options)
+        await pass_point()
+        return result
+
+    monkeypatch.setattr(AgentLog, "step", stopping)
+
+
+@pytest.mark.slow(keep=1)
+@pytest.mark.long(keep=8)
+@pytest.mark.parametrize("point", range(35))
+@pytest.mark.parametrize("program", [nested_races, races_in_a_step])
+@simulated()
+async def test_losers_clean_up_once_wherever_the_worker_is_killed(cluster, client, monkeypatch, program, point):
+    stop_at(monkeypatch, point)
+    run = await started(client, program)
+    async with killed_afterwards(cluster, racing):
+        await has_happened("stopped")
+    happened.append("killed")
+    async with client.worker(racing):
+        assert await result_of(run) == ["a", "a"]
+    assert sorted(charged()) == sorted([*BOOKED, "last"])
+
+
+@pytest.mark.parametrize("program", [nested_races, races_in_a_step])
+@simulated()
+async def test_a_plain_run_continues_with_the_same_winner(cluster, client, program):
+    async def job(agent):
+        happened.append(await program(agent))
+        if happened.count(["a", "a"]) == 1:
+            raise ValueError
+        await charge("last")
+
+    with pytest.raises(ValueError, match=r"^$"):
+        await client.agent("a").run(job)
+    await client.agent("a").run(job)
+    assert sorted(charged()) == sorted([*BOOKED, "last"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_decided", [False, True])
+@simulated()
+async def test_a_cancel_reaches_every_contestant_once(cluster, client, is_decided):
+    async def program(agent):
+        try:
+            await agent.first(a=booking("a", agent.receive), b=booking("b", lambda: agent.sleep(999)))
+            await agent.receive()
+        finally:
+            await agent.sleep(10, key="cleanup")
+
+    async with client.worker(racing):
+        if is_decided:
+            await client.agent("a").send("go")
+        run = await started(client, program)
+        await has_status(run, "waiting")
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert sorted(charged()) == ["book a", "book b", *([] if is_decided else ["undo a"]), "undo b"]
+
+
+@pytest.mark.slow
+@pytest.mark.long(keep=4)
+@pytest.mark.parametrize("after_ms", [*range(6, 24, 2), *range(510, 530, 2), *range(710, 740, 2)])
+@simulated()
+async def test_a_cancel_at_any_moment_is_replayed_at_the_same_place(cluster, client, after_ms):
+    async def program(agent):
+        try:
+            await nested_races(agent)
+        finally:
+            await note("cancelled")
+            await agent.sleep(5)
+
+    async with client.worker(racing):
+        run = await started(client, program)
+        await asyncio.sleep(after_ms / 1000)
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert happened[-1] == "cancelled"
+
+
+@simulated()
+async def test_parallel_races_keep_their_own_winners(cluster, client):
+    async def race(agent, seconds):
+        await answer_after("before", 3 - seconds)
+        return await agent.first(step=answer_after(seconds, seconds), timer=agent.sleep(1))
+
+    results = await replayed(client, lambda agent: asyncio.gather(*(race(agent, each) for each in (0, 2, 0.5))))
+    assert results == [["step", 0], ["timer", None], ["step", 0.5]]
+
+
+@simulated()
+async def test_a_wake_up_decides_a_race_only_when_the_loser_is_as_far_as_it_was(cluster, client):
+    async def loser(agent):
+        await asyncio.sleep(2)
+        await booking("b", agent.receive)
+
+    await replayed(client, lambda agent: agent.first(a=agent.sleep(8), b=loser(agent)))
+    assert charged() == ["book b", "undo b", "last"]
+
+
+@simulated()
+async def test_new_code_in_a_loser_is_not_run(cluster, client):
+    async def loser():
+        await answer_after(f"prompt {PROGRAM['executions']}", 0)
+        await charge("equal", 0)
+        await answer_after(None, 9)
+
+    async def program(agent):
+        await agent.first(a=answer_after(1, 1), b=loser())
+        return await charge("equal")
+
+    await replayed(client, program)
+    assert charged() == ["equal", "equal", "last"]
+
+
+@simulated()
+async def test_a_race_needs_a_run_and_named_coroutines(cluster, client):
+    agent = client.agent("a")
+    with pytest.raises(tallystick.Invalid, match="with a run"):
+        await agent.first(a=note(1))
+    for race in (agent.first(), agent.first(note(1)), agent.first(a=note(1), b=asyncio.Future())):
+        with pytest.raises(tallystick.Invalid, match="coroutines by name"):
+            await race
+    assert happened == []
