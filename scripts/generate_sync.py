@@ -93,6 +93,7 @@ CALLED_HERE: Final = {
 """Methods that call what the caller hands in, on the caller's own thread, and the parameters that those are."""
 BY_HAND: Final = {
     ("Agent", "run"): ("run_sync", "tallystick._blocking.run"),
+    ("Client", "check_runs"): ("sync_check", "tallystick._blocking.run"),
     ("Client", "worker"): ("sync_worker", "tallystick._blocking.run"),
 }
 """Methods whose twin is a function, with its module: it gets the twin, the portal and the inner object first."""

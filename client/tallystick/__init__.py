@@ -198,6 +198,7 @@ if TYPE_CHECKING:
     from tallystick.workflows.values import Cancelled as Cancelled
     from tallystick.workflows.values import OutputEvent as OutputEvent
     from tallystick.workflows.values import RunCancelled as RunCancelled
+    from tallystick.workflows.values import RunCheck as RunCheck
     from tallystick.workflows.values import RunInfo as RunInfo
     from tallystick.workflows.values import RunName as RunName
     from tallystick.workflows.values import RunStatus as RunStatus
@@ -262,7 +263,7 @@ _EXPORTS: Final = (
     ("tallystick.workflows.current_run", "CurrentRun current_run"),
     ("tallystick.workflows.emit", "emit usage"),
     ("tallystick.workflows.handle", "RunHandle"),
-    ("tallystick.workflows.values", "Cancelled OutputEvent RunCancelled RunInfo RunName RunStatus"),
+    ("tallystick.workflows.values", "Cancelled OutputEvent RunCancelled RunCheck RunInfo RunName RunStatus"),
     ("tallystick.workflows.values", "ScheduleInfo Suspended WorkersLost"),
     ("tallystick.workflows.worker", "Worker"),
 )

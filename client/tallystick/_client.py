@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from types import TracebackType
@@ -56,10 +56,11 @@ from tallystick.secrets.subject_keys import SubjectKeys
 from tallystick.teams.team import Team
 from tallystick.teams.transaction import TeamTransaction
 from tallystick.v1 import branch_pb2, common_pb2, context_pb2, state_pb2
+from tallystick.workflows.check import CHECK_LIMIT_S, Checker
 from tallystick.workflows.decorator import Workflow, stored_call
 from tallystick.workflows.execution import Blocking
 from tallystick.workflows.store import WorkflowStore, start_request
-from tallystick.workflows.values import RunInfo, ScheduleInfo
+from tallystick.workflows.values import RunCheck, RunInfo, ScheduleInfo
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker, run_here
 
 if TYPE_CHECKING:
@@ -652,10 +653,44 @@ class Client:
                 await client.agent(run.agent).get_run(run.id).retry()
 
         Args:
-            status: one or several of "queued", "running", "waiting", "done", "failed" and "cancelled".
+            status: one or several of "queued", "running", "waiting", "done", "failed" and "cancelled". "held" selects
+                the waiting runs that need `RunHandle.resolve`.
             prefix, agent: only those of the agents whose names begin with this, or of the agent with this name.
         """
         return self._workflows.runs(prefix, agent, workflow if isinstance(workflow, str) else workflow.name, status)
+
+    async def check_runs(
+        self,
+        *workflows: Workflow[Any],
+        prefix: str = "",
+        ignore: Collection[str] = (),
+        strict: bool = False,
+        limit_s: float = CHECK_LIMIT_S,
+        progress: Callable[[int, int], object] | None = None,
+    ) -> list[RunCheck]:
+        """Replay each open run with new code, and report whether deploying that code could repeat an effect.
+
+        The check calls no step, takes no lease and writes nothing, so it needs only the right `read`. The code outside
+        steps does run. Each replay stops at its first new call or open wait.
+
+        Example:
+            for run in await client.check_runs(refund, remind):
+                assert run.is_safe, str(run)
+
+        Args:
+            workflows: The new code. A run whose workflow is not among them is reported as a problem.
+            prefix: Check only the runs of agents whose names begin with this.
+            ignore: The names of workflows whose runs are skipped, for example because another program executes them.
+            strict: Check the arguments of runs as a worker with `strict=True` does.
+            limit_s: How many seconds the code of a run may take between two of its calls.
+            progress: Is called after each run with the number of checked runs and the number of all. It must not block.
+
+        Raises:
+            Invalid: A workflow is of the wrong kind for this client, as for `worker`.
+        """
+        return await self._check_runs(
+            workflows, None, prefix=prefix, ignore=ignore, strict=strict, limit_s=limit_s, progress=progress
+        )
 
     def schedules(self, *, prefix: str = "") -> AsyncGenerator[ScheduleInfo, None]:
         """Yield the schedules of the agents whose names begin with `prefix`, ordered by agent and name."""
@@ -829,6 +864,11 @@ class Client:
 
     def _worker(self, workflows: Sequence[Workflow[Any]], blocking: Blocking | None, **options: Any) -> Worker:
         return Worker(self._workflows, workflow_log, workflows, blocking=blocking, **options)
+
+    async def _check_runs(
+        self, workflows: Sequence[Workflow[Any]], blocking: Blocking | None, **options: Any
+    ) -> list[RunCheck]:
+        return await Checker(self._workflows, workflow_log, workflows, blocking, **options).check_all()
 
     async def _run_workflow(
         self,

@@ -18,7 +18,7 @@ async def shorten(state):
 builder = StateGraph(MessagesState).add_sequence([draft, shorten]).add_edge(START, "draft")
 
 
-@tallystick.workflow
+@tallystick.workflow(strict=True)
 async def write(agent, topic):
     @tallystick.step
     async def run_graph(message):

@@ -12,7 +12,7 @@ QUESTIONS = 20
 ask = tallystick.step(model.ask)  # A step that fails is tried five times, with growing pauses.
 
 
-@tallystick.workflow
+@tallystick.workflow(strict=True)
 async def investigate(agent, team, question):
     @tallystick.step  # The others change the plan all the time, so it is read inside a step.
     async def answer():
@@ -27,7 +27,7 @@ async def investigate(agent, team, question):
     return await answer()
 
 
-@tallystick.workflow
+@tallystick.workflow(strict=True)
 async def research(agent, topic):
     listed = await ask(f"List {QUESTIONS} questions about {topic}, one on each line, and nothing else.")
     questions = [line for line in listed.splitlines() if line.strip()][:QUESTIONS]

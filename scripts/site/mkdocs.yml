@@ -51,6 +51,7 @@ nav:
       - how-to/approvals.md
       - how-to/team.md
       - how-to/timers.md
+      - how-to/deploy-new-code.md
       - how-to/models.md
       - how-to/debug.md
       - how-to/folder-to-cluster.md

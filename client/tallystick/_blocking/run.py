@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from tallystick._blocking.portal import Portal
     from tallystick._client import Client
     from tallystick.agents.agent import Agent
+    from tallystick.workflows.values import RunCheck
     from tallystick.workflows.worker import Worker
 
 ResultT = TypeVar("ResultT")
@@ -62,5 +63,16 @@ def run_sync(
 
 def sync_worker(client: Any, portal: Portal, inner: Client, /, *workflows: Workflow[Any], **options: Any) -> Worker:
     """Return a worker that calls plain functions, each on a thread of its own and with a blocking agent."""
+    return inner._worker(workflows, _blocking(client, portal), **options)  # noqa: SLF001
+
+
+def sync_check(
+    client: Any, portal: Portal, inner: Client, /, *workflows: Workflow[Any], **options: Any
+) -> list[RunCheck]:
+    """Check the open runs against plain functions, which are called as a worker calls them."""
+    return portal.run(inner._check_runs(workflows, _blocking(client, portal), **options))  # noqa: SLF001
+
+
+def _blocking(client: Any, portal: Portal) -> Blocking:
     blocking_agent = client.agent("any").__class__  # That class is generated into a module that imports this one.
-    return inner._worker(workflows, Blocking(partial(blocking_agent, portal), portal.submit), **options)  # noqa: SLF001
+    return Blocking(partial(blocking_agent, portal), portal.submit)

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final, NoReturn, Protocol, TypeVar
 
 import grpc
 
@@ -35,6 +36,15 @@ _LONGEST_S: Final = 365 * 86400.0
 
 CONNECT_S: Final = 1.0
 """Maximum time that an attempt waits for its channel."""
+
+REFUSE_WRITE: Final[ContextVar[Callable[[], NoReturn] | None]] = ContextVar("tallystick_refuse_write", default=None)
+"""Set for code that may only read, with whichever client. It is called in place of a write."""
+
+
+def check_may_write() -> None:
+    """Stop code that may only read."""
+    if (refuse := REFUSE_WRITE.get()) is not None:
+        refuse()
 
 
 class Answer(Protocol):
@@ -262,6 +272,8 @@ class Calls:
         writes: bool,
         accepts: Callable[[AnswerT], bool] = lambda _: True,
     ) -> AnswerT:
+        if writes:
+            check_may_write()
         self.use_loop()
         endpoints = self.endpoints
         while True:

@@ -21,7 +21,7 @@ import grpc
 
 from tallystick._model import convert
 from tallystick._model.log import MAIN, Appended, Mutation, Operation
-from tallystick._rpc.calls import AttemptError
+from tallystick._rpc.calls import AttemptError, check_may_write
 from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S, Failure, Retry, failure_of
@@ -131,6 +131,7 @@ class AppendStream:
         self._fewer = asyncio.Event()  # set when a request was answered
 
     async def __aenter__(self) -> Self:
+        check_may_write()
         self._calls.check_open()
         if self._runner is not None:
             raise RuntimeError("a stream can be used only once")

@@ -14,6 +14,7 @@ from typing import Final, Self
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON
 from tallystick._model.log import Consistency
+from tallystick._rpc.calls import check_may_write
 from tallystick._rpc.cancellation import cancel_and_wait
 from tallystick._shared.calls import ClientCalls
 from tallystick.agents.agent import Agent
@@ -112,6 +113,7 @@ class Context:
     async def __aenter__(self) -> Self:
         if self._runner is not None:
             raise RuntimeError("a context can be opened only once")
+        check_may_write()
         self._calls.check_open()
         kept = await self._store.open()
         if self._contexts.has_deleted(kept.guid):  # deleted by this client: start with an empty replica

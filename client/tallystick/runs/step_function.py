@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
 
 from tallystick._inspection.closures import file_of
 from tallystick._model.conversion import argument_json, is_argument
@@ -35,8 +36,11 @@ _OWNERS: Final = frozenset({"self", "cls"})
 _names: Final[dict[str, frozenset[tuple[str, str]]]] = {}
 """The functions of this process that have a `name`, so that no two share one."""
 
+EFFECTS: Final[WeakValueDictionary[str, StepFunction]] = WeakValueDictionary()
+"""By label, the steps of this process that get a new effect key whenever one of their arguments changes."""
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(frozen=True, slots=True, weakref_slot=True)
 class StepFunction:
     """A decorated function.
 
@@ -63,6 +67,10 @@ class StepFunction:
     def body(self) -> Callable[..., object]:
         """What a call runs."""
         return self.replacements[-1] if self.replacements else self.function
+
+    def __post_init__(self) -> None:
+        if self.takes_key and not self.once_per and self.identified_by is None:
+            EFFECTS[self.label] = self
 
     @property
     def takes_key(self) -> bool:

@@ -30,7 +30,7 @@ RUN_CALLS: Final = 10_000
 
 RECEIVE: Final = "agent.receive"
 SLEEP: Final = "agent.sleep"
-_WAITS: Final = frozenset({RECEIVE, SLEEP, "run.result", ASK})
+WAITS: Final = frozenset({RECEIVE, SLEEP, "run.result", ASK})
 _COUNTED: Final = frozenset({RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read"})
 """Equal calls of these have different outcomes, and only their order says which one is whose."""
 
@@ -110,7 +110,7 @@ class WorkflowControl:
             self._suspension.count_call(call.caller.scope, -1)
 
     def replays_cancel(self, label: str) -> bool:
-        return self._cancellation.is_delivered or label in _WAITS
+        return self._cancellation.is_delivered or label in WAITS
 
     def emit(self, scope: Scope, kind: workflow_pb2.OutputKind.ValueType, value: object) -> None:
         """Add an event to the output. Any thread may call this."""

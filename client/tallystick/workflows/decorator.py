@@ -196,8 +196,9 @@ def workflow(
     Args:
         name: The name under which runs are stored and workers find the function. The default is the function's name.
         max_recoveries: A run fails with `WorkersLost` if it loses more workers than this without completing a step.
-        strict: If true, a run with an argument that doesn't fit its annotation fails before its code begins. By
-            default, the function gets that argument as JSON, with a warning.
+        strict: If true, a replay that would repeat an effect with other arguments is held until `RunHandle.resolve`,
+            and a run with an argument that doesn't fit its annotation fails before its code begins. By default, both
+            only get a warning.
 
     Raises:
         Invalid: The function is a method, a generator or a nested function that has captured values, or it has a

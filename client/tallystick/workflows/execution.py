@@ -12,7 +12,7 @@ import inspect
 import logging
 import re
 import traceback
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
@@ -269,7 +269,10 @@ class Execution:
             await self._hold.load()
         if stored.result:  # The run has failed with this, and is retried.
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
-            await self._replay.notes.forget(self._replay.notes.named(failure.get("forget", ())))
+            await self._forget(failure.get("forget", ()))
+
+    async def _forget(self, names: Collection[str]) -> None:
+        await self._replay.notes.forget(self._replay.notes.named(names))
 
     async def _run_code(self) -> tuple[workflow_pb2.RunStatus.ValueType, JSON]:
         """Return the status and the result with which the run ends, or raise `Suspended`."""

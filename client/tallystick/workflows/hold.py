@@ -129,15 +129,18 @@ class Hold:
             self._suspension.suspend(wake_unix_ms=until_unix_ms, questions=[self._id(note)], knows_cancel=knows_cancel)
 
     async def _ask(self, question_id: str, names: list[str], problem: str, now_unix_ms: int) -> None:
-        _, agent, branch = self._run.agent
-        command = shlex.join(["tallystick", "run", "resolve", agent, self._stored.id])
+        namespace, agent, branch = self._run.agent
+        options = [] if namespace == "default" else ["--namespace", namespace]
+        command = shlex.join(["tallystick", "run", "resolve", *options, agent, self._stored.id])
         text = (
-            f"it is held, because in its replay {problem}. Deploy the earlier code again, or decide with `{command}` "
-            "whether to `keep` the stored call or to `repeat` it"
+            f"it is held, because in its replay {problem}. Deploy the earlier code again, or use the stored call with "
+            f"`{command} keep`. With `repeat` in place of `keep`, the call is made again"
         )
         answers: list[JSON] = ["keep", "repeat"]
         if len(names) > 1:
-            text += f". {len(names)} stored calls fit, so name one. The oldest are {', '.join(names[:_SHOWN])}"
+            text += (
+                f". {len(names)} stored calls fit, so name one with --call. The oldest are {', '.join(names[:_SHOWN])}"
+            )
             answers = ["repeat", *(f"{verb} {name}" for verb in ("keep", "repeat") for name in names)]
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)
         schema: JSON = {"type": "string", "enum": answers}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Literal, NamedTuple, cast
@@ -110,6 +111,41 @@ class RunInfo:
     def is_held(self) -> bool:
         """Whether the run is strict, and waits for `RunHandle.resolve` because its replay would repeat an effect."""
         return any(map(is_hold, self.questions))
+
+
+@dataclass(frozen=True, slots=True)
+class RunCheck:
+    """What `Client.check_runs` has found for one open run. `str()` gives it as a sentence.
+
+    Attributes:
+        new_call: the first call that the new code would make and the earlier code didn't, such as "shop.think"; or "".
+        may_repeat: the stored effects that the replay had not asked for when it stopped.
+        problem: says why the run cannot continue with the new code; otherwise "".
+    """
+
+    agent: str
+    id: str
+    workflow: str
+    new_call: str = ""
+    may_repeat: tuple[str, ...] = ()
+    problem: str = ""
+
+    @property
+    def is_safe(self) -> bool:
+        """Whether the run can continue, and has no stored effect that it may repeat."""
+        return not (self.may_repeat or self.problem)
+
+    @property
+    def is_unchanged(self) -> bool:
+        """Whether the run is safe, and makes no new call either."""
+        return self.is_safe and not self.new_call
+
+    def __str__(self) -> str:
+        labels = Counter(each.partition(":")[0] for each in self.may_repeat)
+        effects = ", ".join(label if count == 1 else f"{label} ({count} calls)" for label, count in labels.items())
+        new_call = self.new_call and f"its first new call is {self.new_call}"
+        found = "; ".join(filter(None, (self.problem, new_call, effects and f"{effects} may be repeated")))
+        return f"run {self.id} of agent {self.agent} ({self.workflow}): {found or 'unchanged'}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,7 +72,9 @@ class Worker:
         agent: str = "",
         strict: bool = False,
     ) -> None:
-        _check(workflows, concurrency, ttl_s, grace_s, is_blocking=blocking is not None)
+        check_workflows(workflows, is_blocking=blocking is not None)
+        if not (isinstance(concurrency, int) and concurrency > 0 and 0 < ttl_s < math.inf and grace_s >= 0):
+            raise Invalid("concurrency and ttl_s must be greater than 0, and grace_s at least 0")
         check_text(prefix=prefix)
         self._store, self._calls = store, store.calls
         self._open_log = open_log
@@ -392,7 +394,8 @@ async def run_here(
     return workflow.types.convert("return", await recorded("agent.run", identity, run, target=identity[:2]))
 
 
-def _check(workflows: Sequence[object], concurrency: int, ttl_s: float, grace_s: float, *, is_blocking: bool) -> None:
+def check_workflows(workflows: Sequence[object], *, is_blocking: bool) -> None:
+    """Raise `Invalid` unless one client can execute all of these."""
     names: dict[str, object] = {}
     for each in workflows:
         if not isinstance(each, Workflow):
@@ -404,5 +407,3 @@ def _check(workflows: Sequence[object], concurrency: int, ttl_s: float, grace_s:
             raise Invalid(f"workflow {each.name} is {kind}, so it needs a client from tallystick.{client}")
     if not names:
         raise Invalid("a worker needs at least one workflow", metadata={"field": "workflows"})
-    if not (isinstance(concurrency, int) and concurrency > 0 and 0 < ttl_s < math.inf and grace_s >= 0):
-        raise Invalid("concurrency and ttl_s must be greater than 0, and grace_s at least 0")

@@ -40,6 +40,7 @@ class _Options(TypedDict):
     prefix: str
     ttl_s: float
     grace_s: float
+    strict: bool
 
 
 class _Started(NamedTuple):
@@ -69,6 +70,7 @@ class _Started(NamedTuple):
 @click.option(
     "--actor", default="worker", show_default=True, envvar="TALLYSTICK_ACTOR", help="Name of the author of writes."
 )
+@click.option("--strict", is_flag=True, help="Treat all workflows as if they had strict=True.")
 @click.option("--previews", is_flag=True, help="Store a short form of each step's arguments, for the console.")
 @click.option("--reload", is_flag=True, help="Restart when a Python file below this folder changes. For development.")
 @connection_options
@@ -82,6 +84,7 @@ def work(
     grace_s: float,
     actor: str,
     *,
+    strict: bool,
     previews: bool,
     reload: bool,
 ) -> None:
@@ -103,7 +106,7 @@ def work(
     handler = logging.StreamHandler()
     handler.setFormatter(JsonFormatter() if connection.as_json else TextFormatter())
     logging.basicConfig(handlers=[handler])  # This does nothing if one of the modules has set up logging.
-    options = _Options(concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s)
+    options = _Options(concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s, strict=strict)
     asyncio.run(_work(replace(connection, previews=previews), workflows, actor, options, reloader))
 
 

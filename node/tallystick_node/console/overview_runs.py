@@ -113,7 +113,9 @@ class WorkCards:
 
     def _run_row(self, run: RunInfo) -> _Row:
         why = self._errors.get((run.agent, run.id, run.ended)) or formats.sentence(run.detail)
-        if run.questions:
+        if run.is_held:
+            why = "It is held, because its replay would repeat an effect."
+        elif run.questions:
             why = "It waits for a person's answer."
         what = " · ".join(filter(None, (run.workflow, formats.usage(run.usage))))
         return _Row(run.agent, run.id, str(run.status), what, why, formats.clock(run.ended or run.created))

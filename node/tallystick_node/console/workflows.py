@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
 
 from tallystick import JSON, Client, RunInfo, RunStatus
@@ -66,6 +66,7 @@ async def read_details(client: Client, agent: str, run_id: str) -> Details:
     """Return one run."""
     found = await _store(client).get(agent, run_id)
     info = run_info(found.run, found.now_unix_ms, is_paused=found.is_paused)
+    info = replace(info, warnings=await _store(client).warnings(found.run))
     arguments, outcome = _arguments_text(as_written(found.run.arguments)), as_written(found.run.result)
     if info.status is not RunStatus.FAILED:
         return Details(info, arguments, "" if outcome is None else value_text(outcome))

@@ -9,9 +9,11 @@ import sys
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 
+import pytest
+
 import tallystick
 from tallystick.testing import SimCluster
-from tests.cluster.harness.docs import Reader, blocks
+from tests.cluster.harness.docs import Reader, blocks, cli_command
 from tests.support import http_api
 from tests.wait import until
 
@@ -109,3 +111,35 @@ def test_the_timers_fire_on_time(capsys, tmp_path):
     ]
     printed = capsys.readouterr().out
     assert (printed.count("Good morning, bob!"), printed.count("How is it going?")) == (3, 1)
+
+
+async def test_a_new_prompt_fails_the_check_and_its_run_is_held(tmp_path):
+    page, cli = "docs/how-to/deploy-new-code.md", "tallystick_node.cli"
+    work, start, check, send, held, resolve = (words[1:] for words in commands(page))
+    (tmp_path / "shop.py").write_text(source := blocks(page)[0].text)
+    (job,) = (block.text for block in blocks(page) if block.language == "yaml")
+    flags = {flag for each in cli_command("run", "check").params for flag in each.opts}
+    assert {word for word in job.split() if word.startswith("--")} <= flags
+
+    async def says(words):
+        return await Reader("", tmp_path).command(sys.executable, "-m", cli, *words)
+
+    async with tallystick.connect(tmp_path / "agents") as client:
+
+        async def has_run(status):
+            return [each async for each in client.runs(status=status)]
+
+        assert not await has_run("waiting")
+        async with running(tmp_path, cli, *work):
+            await says(start)
+            await until(lambda: has_run("waiting"), within_s=60, what="the run waits")
+        assert "unchanged" in await says(check)
+        (tmp_path / "shop.py").write_text(source.replace("a note", "a kind note"))
+        with pytest.raises(AssertionError, match=r"(?s)ended with 1:.*is shop.think; shop.pay may be repeated"):
+            await says(check)
+        async with running(tmp_path, cli, *work):
+            await says(send)
+            await until(lambda: has_run("held"), within_s=60, what="the run is held")
+            assert "orders/7" in await says(held)
+            await says(resolve)
+            assert await client.agent("orders/7").get_run("first").result(timeout_s=60) == "thanks"

@@ -17,6 +17,7 @@ from tallystick.workflows.store import WorkflowStore
 from tallystick_node.cli import main
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.errors import ExitCode, failure_for
+from tests.simulated.workflows import test_deploys as deploys
 from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
 
 EVIL = "[bold]\x1b[31mred\nline"
@@ -237,3 +238,27 @@ async def test_text_that_looks_like_a_reference_is_shown_as_it_was_written(clust
         await (await client.agent("a").start(take_message, id="r")).result()
     for flags in ([], ["--json"]):
         assert "{{secret:env:K}}" in (await says(cluster, "run", "show", "a", "r", *flags)).out
+
+
+@simulated()
+async def test_a_held_run_is_listed_and_the_command_in_its_text_resolves_it(cluster, client, says):
+    deploys.code.prompt, deploys.code.hangs = "old", False
+    run = await deploys.before_deploy(client, deploys.refund)
+    assert not records(await says(cluster, "run", "list", "--status", "held", "--json"))
+    async with client.worker(deploys.deployed, strict=True):
+        await deploys.is_held(run)
+        (held,) = records(await says(cluster, "run", "list", "--status", "held", "--json"))
+        _, *command = held["detail"].split("`")[1].split()
+        assert (await says(cluster, *command, "--call", "unknown")).code
+        assert not (await says(cluster, *command)).code
+        assert await run.result() == "old"
+    assert "not held" in (await says(cluster, *command)).err
+
+
+@simulated()
+async def test_show_has_the_warning_about_a_repeated_effect(cluster, client, says):
+    deploys.code.prompt, deploys.code.hangs = "old", False
+    run = await deploys.before_deploy(client, deploys.refund)
+    async with client.worker(deploys.deployed):
+        await run.result()
+    assert "may happen twice" in (await says(cluster, "run", "show", "a", run.id)).out

@@ -5,19 +5,19 @@ from __future__ import annotations
 import click
 
 from tallystick_node.cli.errors import Group
-from tallystick_node.cli.run import control, listing, output
+from tallystick_node.cli.run import check, control, listing, output
 
 
 @click.group(cls=Group)
 def run() -> None:
-    """Start, inspect, cancel and retry runs of workflows.
+    """Start, inspect, check, cancel and retry runs of workflows.
 
     You identify a run by its agent and its id, which `tallystick run list` shows.
     """
 
 
 for _command in (
-    *(listing.list_runs, listing.show, output.output),
-    *(control.start, control.cancel, control.retry, control.resume),
+    *(listing.list_runs, listing.show, output.output, check.check),
+    *(control.start, control.cancel, control.retry, control.resolve, control.resume),
 ):
     run.add_command(_command)

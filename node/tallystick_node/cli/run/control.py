@@ -1,4 +1,4 @@
-"""`tallystick run start | cancel | retry | resume`: the commands that change runs."""
+"""`tallystick run start | cancel | retry | resolve | resume`: the commands that change runs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import uuid
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import click
 
@@ -182,6 +182,35 @@ async def _retry(connection: Connection, name: str, run_id: str) -> None:
         handle = client.agent(name).get_run(run_id)
         await handle.retry()
         await _report(connection, handle)
+
+
+@click.command()
+@AGENT
+@RUN_ID
+@click.argument("decision", type=click.Choice(["keep", "repeat"], case_sensitive=False))
+@click.option("--call", metavar="NAME", help="The stored call that the new one replaces, if several fit.")
+@connection_options
+def resolve(
+    connection: Connection, name: str, run_id: str, decision: Literal["keep", "repeat"], call: str | None
+) -> None:
+    """Let a held run continue.
+
+    A strict run is held if its replay would repeat an effect with other arguments. With `keep`, the new call gets the
+    result of the stored one. With `repeat`, the call is made with a new effect key, so the effect happens again.
+    `tallystick run list --status held` shows the held runs.
+    """
+    asyncio.run(_resolve(connection, name, run_id, decision, call))
+
+
+async def _resolve(
+    connection: Connection, name: str, run_id: str, decision: Literal["keep", "repeat"], call: str | None
+) -> None:
+    async with connection.open() as client:
+        await client.agent(name).get_run(run_id).resolve(decision, call=call)
+    if connection.as_json:
+        write_json({"agent": name, "id": run_id, "decision": decision})
+    else:
+        click.echo(one_line(f"run {run_id} of agent {name} will {decision} the call when a worker continues it"))
 
 
 async def _report(connection: Connection, handle: RunHandle[JSON]) -> RunInfo | None:

@@ -33,8 +33,8 @@ _VALUE_CHARS: Final = 2000
 
 @click.command("list")
 @click.option(
-    "--status", "statuses", type=click.Choice([each.value for each in RunStatus]), multiple=True,
-    help="Only runs with this status. May be repeated.",
+    "--status", "statuses", type=click.Choice([*(each.value for each in RunStatus), "held"]), multiple=True,
+    help="Only runs with this status. Held runs also count as waiting. May be repeated.",
 )  # fmt: skip
 @click.option("--workflow", default="", metavar="NAME", help="Only runs of this workflow.")
 @click.option("--agent", default="", metavar="AGENT", shell_complete=complete_agent, help="Only runs of this agent.")
@@ -94,7 +94,7 @@ def _row(run: RunInfo) -> list[Text]:
 @RUN_ID
 @connection_options
 def show(connection: Connection, name: str, run_id: str) -> None:
-    """Show a run with its steps, usage, and result or error.
+    """Show a run with its steps, usage, warnings, and result or error.
 
     If the run is not running, the output says why.
     """
@@ -152,7 +152,8 @@ def _facts(run: RunInfo) -> Iterator[tuple[str, object]]:
         "result": run.status is RunStatus.DONE and compact_json(run.result, _VALUE_CHARS),
         "error": run.error,
     }
-    return ((label, text) for label, text in facts.items() if text)
+    yield from ((label, text) for label, text in facts.items() if text)
+    yield from (("warning", each) for each in run.warnings)
 
 
 def describe(run: RunInfo) -> str:

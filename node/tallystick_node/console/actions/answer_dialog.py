@@ -6,11 +6,12 @@ import enum
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from nicegui import ui
 
 from tallystick import JSON, Client, Question, Reason, Refused, Undecided
+from tallystick._model.question_names import is_hold
 from tallystick.json_text import to_text
 from tallystick_node.console import formats, limits
 from tallystick_node.console.actions.dialog import ActionDialog
@@ -31,6 +32,9 @@ async def answer(question: Question, dialog: ActionDialog) -> str:
         else:
             JsonValue(question.value)
     form, sender = form_for(question.response_schema), Answer(dialog.view.client, question)
+    if is_hold(question.id):
+        text("With “keep”, the run uses the stored call. With “repeat”, the effect happens a second time.")
+        form = _Form(Kind.CHOICE, tuple(_choices(cast("dict[str, JSON]", question.response_schema))))
     if form.kind is Kind.YES_NO:
         choices = {"No": partial(sender.send, False), "Yes": partial(sender.send, True)}  # noqa: FBT003
         muted("The agent continues with your answer. It cannot be taken back.")

@@ -132,8 +132,9 @@ class RunCard:
             self._steps = key, await runs.read_steps(agent, run)
         steps = self._steps[1]
         if info is not None:
-            if self._details is None or self._details[0] != (info.status, info.retries):
-                self._details = (info.status, info.retries), await read_details(agent.client, agent.name, info.id)
+            stage = info.status, info.retries, info.questions, info.due
+            if self._details is None or self._details[0] != stage:
+                self._details = stage, await read_details(agent.client, agent.name, info.id)
             if not (info.status.has_ended and self._children and all(each.ended for each in self._children)):
                 self._children = await runs.read_children(agent, info, steps.starts)
         ends = {each.ended_seq for step in steps.newest for each in (step[-1], failed_attempt(step)) if each}
@@ -200,6 +201,7 @@ class RunCard:
             "title": (self._draw_title, (run.title, run.status, info and info.id, self._visit.rights)),
             "origin": (self._draw_origin, (run.begun_ms, info and replace(info, usage={}, detail=""))),
             "why": (_draw_why, (run.status, error, run.why, details.traceback if details else "")),
+            "warnings": (_draw_warnings, (details.info.warnings if details else (),)),
             "figures": (_draw_figures, (figures,)),
             "values": (_draw_values, (details.arguments, details.result) if details else ("", "")),
         }
@@ -269,6 +271,12 @@ def _draw_why(status: str, error: str, why: str, traceback: str) -> None:
             if traceback:
                 with folded("Traceback"):
                     text(traceback, mono=True)
+
+
+def _draw_warnings(warnings: tuple[str, ...]) -> None:
+    for warning in warnings[: limits.RUN_STEPS]:
+        with ui.element().classes("ts-why ts-warn"):
+            text(f"Warning: {warning}.")
 
 
 def _draw_figures(figures: Mapping[str, str]) -> None:

@@ -1,0 +1,242 @@
+"""`Client.check_runs`: replay the open runs with new code, before that code is deployed.
+
+A check is an execution without a lease, in which a call that has no stored outcome never returns. Once the code can get
+no further, it is unwound as for a suspension, so its `finally` blocks make no call either.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from typing import Any, Final, NoReturn, cast
+
+from tallystick._rpc.calls import REFUSE_WRITE
+from tallystick.errors import Invalid, NotFound, Reason
+from tallystick.leases.lease import ClaimedLease
+from tallystick.runs.identity import CHILD, IDENTIFIED, call_parts
+from tallystick.runs.log import AgentLog
+from tallystick.runs.replay import Call
+from tallystick.runs.scope import outside_runs
+from tallystick.runs.step_function import EFFECTS
+from tallystick.runs.stored_calls import StoredCall
+from tallystick.runs.threads import watching_threads
+from tallystick.v1 import workflow_pb2
+from tallystick.workflows.code import suspended
+from tallystick.workflows.control import WAITS, WorkflowControl
+from tallystick.workflows.decorator import Workflow
+from tallystick.workflows.execution import Blocking, Execution
+from tallystick.workflows.output import OutputWriter
+from tallystick.workflows.store import WorkflowStore
+from tallystick.workflows.values import STATUSES, RunCheck, RunStatus
+from tallystick.workflows.worker import check_workflows
+
+CHECK_LIMIT_S: Final = 10.0
+"""Default time that the check of a run waits for code that makes no call."""
+CHECKED_AT_ONCE: Final = 20
+"""Number of runs that a check replays at the same time."""
+
+_ATTEMPTS: Final = 3
+_LOOK_AGAIN_S: Final = 0.02
+_QUIET_LOOKS: Final = 5
+_UNWIND_S: Final = 1.0
+_WRITES: Final = frozenset(
+    f"agent.{each}" for each in ("append", "append_many", "checkpoint", "record", "run", "save", "send", "update")
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Checker:
+    """Checks the open runs of a namespace. `Client.check_runs` explains the options."""
+
+    store: WorkflowStore
+    open_log: Callable[[WorkflowStore, str], AgentLog]
+    workflows: Sequence[Workflow[Any]]
+    blocking: Blocking | None
+    prefix: str
+    ignore: Collection[str]
+    strict: bool
+    limit_s: float
+    progress: Callable[[int, int], object] | None
+
+    async def check_all(self) -> list[RunCheck]:
+        """Return a result for each run that is still open, the newest first."""
+        check_workflows(self.workflows, is_blocking=self.blocking is not None)
+        if not self.limit_s > 0:
+            raise Invalid("limit_s must be greater than 0", metadata={"field": "limit_s"})
+        ignored = {self.ignore} if isinstance(self.ignore, str) else set(self.ignore)
+        statuses = [each for each in RunStatus if not each.has_ended]
+        async with aclosing(self.store.pages(self.prefix, "", "", statuses)) as pages:
+            names = [(run.agent, run.id) async for page in pages for run in page.runs if run.workflow not in ignored]
+        left, results = iter(names), dict[tuple[str, str], RunCheck | None]()
+
+        async def work() -> None:
+            for name in left:
+                results[name] = await self._check(*name)
+                if self.progress is not None:
+                    self.progress(len(results), len(names))
+
+        with outside_runs(), watching_threads():
+            tasks = [asyncio.create_task(work()) for _ in range(CHECKED_AT_ONCE)]
+            try:
+                await asyncio.gather(*tasks)
+            finally:
+                for task in tasks:
+                    task.cancel()
+                await asyncio.wait(tasks)
+        return [result for name in names if (result := results[name]) is not None]
+
+    async def _check(self, agent: str, run_id: str) -> RunCheck | None:
+        """Workers go on meanwhile. So a run that seems changed is read again, unless it has stood still."""
+        result, seen = None, None
+        for _ in range(_ATTEMPTS):
+            try:
+                found = await self.store.get(agent, run_id)
+            except NotFound as error:
+                if error.reason is not Reason.RUN_NOT_FOUND:
+                    raise
+                return None
+            run, status = found.run, STATUSES[found.run.status]
+            if status.has_ended:
+                return None
+            if seen == (run.epoch, run.cancel, status) and status is not RunStatus.RUNNING:
+                break
+            seen = run.epoch, run.cancel, status
+            if (workflow := next((each for each in self.workflows if each.name == run.workflow), None)) is None:
+                return RunCheck(agent, run_id, run.workflow, problem="the code has no workflow of that name")
+            # A task of its own, since the refusal of writes stays in its context.
+            result = await asyncio.create_task(_DryExecution(self, found, workflow).check())
+            if result.is_unchanged:
+                break
+        return result
+
+
+class _NoLease:
+    is_held = False
+
+    def lose(self) -> None:
+        pass
+
+
+class _DryControl(WorkflowControl):
+    """Stops each call that has no stored outcome."""
+
+    def __init__(self, *parts: Any) -> None:
+        super().__init__(*parts)
+        self.stopped: Final[list[Call]] = []
+
+    async def admit(self, call: Call) -> None:
+        await super().admit(call)
+        if not call.has_outcome:
+            self.stopped.append(call)
+            try:
+                await asyncio.wait([self._suspension.over])
+            finally:
+                if not self._suspension.over.done():  # It has lost a race.
+                    self.stopped.remove(call)
+            raise suspended()
+
+
+class _DryExecution(Execution):
+    """The check of one run. Its output goes to a writer that is never started."""
+
+    def __init__(self, checker: Checker, found: workflow_pb2.RunResponse, workflow: Workflow[Any]) -> None:
+        run, store, lease = found.run, checker.store, cast("ClaimedLease", _NoLease())
+        run.has_run_before = bool(run.started_unix_ms)
+        log, writer = checker.open_log(store, run.agent), OutputWriter(store)
+        super().__init__(run, workflow, log, lease, writer, checker.blocking, lambda: None, is_strict=checker.strict)
+        parts = self._output, self._code, self.suspension, self.cancellation
+        self._replay.control = self._dry = _DryControl(run, store, log, *parts)
+        self._limit_s, self._has_tried_write = checker.limit_s, False
+        awaits = run.wants_message or run.questions or run.awaited or run.due_unix_ms > found.now_unix_ms
+        self._was_waiting = run.status == workflow_pb2.RUN_STATUS_WAITING and bool(awaits) and not run.cancel
+
+    async def check(self) -> RunCheck:
+        REFUSE_WRITE.set(self._refuse_write)
+        run = self._stored
+        result, arguments = RunCheck(run.agent, run.id, run.workflow), await self.store.load(run.arguments)
+        agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
+        try:
+            function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict)
+        except (TypeError, Invalid) as error:
+            return replace(result, problem=f"its arguments don't fit ({error})")
+        if not run.has_run_before:
+            return result
+        await self._load()
+        with self._scope.entered():
+            code = self._code.start(function)
+        try:
+            self.cancellation.start(self._last_kept)
+            problem = await self._until_stopped(code)
+        finally:
+            self.cancellation.close()
+            self.suspension.mark_over(unwinds=True)
+            await asyncio.wait([code], timeout=_UNWIND_S)
+            code.cancel()
+        repeated = tuple(each.short_name for each in await self._unasked_effects())
+        return replace(
+            result, new_call=await self._new_call(or_wait=bool(repeated)), may_repeat=repeated, problem=problem
+        )
+
+    async def _forget(self, names: Collection[str]) -> None:
+        self._replay.notes.drop(self._replay.notes.named(names))
+
+    def _refuse_write(self) -> NoReturn:
+        self._has_tried_write |= not self.suspension.over.done()
+        raise suspended()
+
+    async def _until_stopped(self, code: asyncio.Future[object]) -> str:
+        """Wait until the code gets no further. Return what is wrong with it, or ""."""
+        now_s, stopped = self.run.loop.time, self._dry.stopped
+        asked, since_s, quiet_looks = 0, now_s(), 0
+        while quiet_looks < _QUIET_LOOKS:
+            await asyncio.wait([code], timeout=_LOOK_AGAIN_S)
+            if self.suspension.over.done():
+                return "the store did not answer during its replay"
+            if self._has_tried_write:
+                break
+            if code.done():
+                error = None if code.cancelled() else code.exception()
+                is_early = isinstance(error, Exception) and (self._was_waiting or await self._unasked())
+                return f"its replay fails with {type(error).__name__}" if is_early else ""
+            if asked != len(self._scope.asked):
+                asked, since_s, quiet_looks = len(self._scope.asked), now_s(), 0
+            elif now_s() - since_s >= self._limit_s:
+                return "" if stopped else f"its replay has spent more than {self._limit_s:g} s outside steps"
+            is_idle = 0 < len(stopped) == self.suspension.calls
+            quiet_looks = (
+                quiet_looks + 1 if is_idle and not (await self._unasked() and self._code.may_continue()) else 0
+            )
+        return ""
+
+    async def _new_call(self, *, or_wait: bool) -> str:
+        """A run that was at work just stops at its next call. That is no change, unless it has passed over others."""
+        stored = self._replay.stored.by_name
+        new = [each.label for each in self._dry.stopped if each.found is None and each.name not in stored]
+        new += ["a write outside steps"] * self._has_tried_write
+        if not (self._was_waiting or await self._unasked()):
+            return ""
+        return next((each for each in new if each not in WAITS), new[0] if new and or_wait else "")
+
+    async def _unasked(self) -> list[StoredCall]:
+        stored, is_open = self._replay.stored, self._replay.divergence.is_open
+        labels = {
+            call_parts(name)[0]: None for name, each in stored.by_name.items() if each.id not in self._scope.asked
+        }
+        return [each for label in labels for each in await stored.unasked(self._scope, label) if is_open(each)]
+
+    async def _unasked_effects(self) -> list[StoredCall]:
+        divergence, unasked, stored = self._replay.divergence, await self._unasked(), self._replay.stored.by_name
+        found = [each for each in unasked if self._is_effect(each) and await divergence.may_have_happened(each)]
+        for call in self._dry.stopped:
+            if call.effect and call.name not in stored:
+                found += await divergence.passed_over(call)
+        return list(dict.fromkeys(found))
+
+    def _is_effect(self, stored: StoredCall) -> bool:
+        if stored.origin.effect or stored.origin.outer:
+            return bool(stored.origin.effect) and not stored.origin.effect.startswith(IDENTIFIED)
+        label = call_parts(stored.name)[0]  # 0.3.0 didn't store which calls are effects.
+        is_effect = label in EFFECTS or label in _WRITES or label.startswith(CHILD)
+        return is_effect and not self._replay.stored.may_be_inside_asked_step(stored, self._scope)
