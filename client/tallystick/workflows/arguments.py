@@ -53,7 +53,9 @@ class Arguments(NamedTuple):
         identity, given = cast("dict[str, JSON]", sent_json(plain)), _by_place(args, kwargs)
         inputs: JSON = {at: each.text for at, each in given.items() if isinstance(each, Input)}
         shapes: JSON = {
-            at: orjson.dumps(shape).decode() for at, each in given.items() if (shape := types.shapes.shape_of(each))
+            at: orjson.dumps(shape).decode()
+            for at, each in given.items()
+            if not isinstance(each, Input) and (shape := types.shapes.shape_of(each))
         }
         details = {key: each for key, each in {"shapes": shapes, "inputs": inputs}.items() if each}
         return cls(identity, cast("dict[str, JSON]", details), args, kwargs)
