@@ -400,5 +400,8 @@ def test_an_error_that_is_false_is_raised_like_any_other(client):
 
 
 def test_the_blocking_client_refuses_a_race(client):
+    def race(agent):
+        agent.first(a=lambda: 1)
+
     with pytest.raises(tallystick.Invalid, match="needs the async client"):
-        client.agent("racer").run(lambda agent: agent.first(a=lambda: 1))
+        client.agent("racer").run(race)
