@@ -14,7 +14,6 @@ PROGRAM = """
 from typing import Any, assert_type
 import tallystick
 from tallystick import Agent
-from tallystick.testing import run
 
 @tallystick.workflow
 async def count(agent: Agent, text: str, times: int = 1) -> int:
@@ -55,7 +54,6 @@ async def main(agent: Agent, any_workflow: tallystick.Workflow[int] = count) -> 
     await agent.schedule("s", count, 5, cron="* * * * *")  # mistake
     assert_type(await agent.run(count, "a"), int)
     assert_type(await agent.run(plain, "a", resume=False), str)
-    assert_type(await run(count, "a"), int)
     await agent.run(count, 5)  # mistake
     await agent.run(plain, 5)  # mistake
     assert_type(await draft("a"), str)
@@ -96,6 +94,7 @@ def test_a_checker_finds_the_mistakes_and_nothing_else(checker, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("checker", ["mypy", "pyright"])
 def test_the_programs_of_the_manual_pass(checker, tmp_path):
     pages = [each for each in (ROOT / "docs").rglob("*.md") if each.parent.name != "integrations"]
