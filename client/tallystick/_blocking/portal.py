@@ -77,10 +77,8 @@ class Portal:
 
         Raises: as `run`.
         """
-        try:
-            return run_with_callbacks(self.loop, self.submit, make)
-        except concurrent.futures.CancelledError:
-            raise Undecided("the client was closed before the call finished") from None
+        closed = "the client was closed before the call finished"
+        return run_with_callbacks(self.loop, self.submit, make, lambda: Undecided(closed))
 
     def close(self, last: Callable[[], Coroutine[object, None, None]]) -> None:
         """Run this last coroutine, then end all others and the thread. Further calls do nothing."""

@@ -45,6 +45,11 @@ def run_step_of(name: str) -> RunStep | None:
     return found and RunStep(found["identity"], _NUMBERS - int(found["number"]), found["label"] or "")
 
 
+def prefix_of_delays(token: str) -> str:
+    """Return the start of the names of the notes which say why the run of a workflow with this token is delayed."""
+    return f"run::{token}:00000000:{BOOKKEEPING}delay:"
+
+
 def is_bookkeeping(name: str) -> bool:
     """Return whether a step only stores what a run must remember."""
     parts = run_step_of(name)

@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, NoReturn, Protocol, TypeVar
+from weakref import WeakKeyDictionary
 
 import grpc
 
@@ -25,7 +26,7 @@ from tallystick._rpc.environment import Environment
 from tallystick._rpc.retry import Failure, Retry, failure_of
 from tallystick._rpc.session import Session
 from tallystick._rpc.token import Token
-from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Refused, Unavailable
+from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Refused, TallystickError, Unavailable
 from tallystick.v1 import common_pb2
 
 if TYPE_CHECKING:
@@ -58,6 +59,9 @@ class Answer(Protocol):
 RequestT = TypeVar("RequestT")
 AnswerT = TypeVar("AnswerT", bound=Answer)
 Method = Callable[[Endpoint], "UnaryUnaryMultiCallable[RequestT, AnswerT]"]
+
+_failed_at: Final[WeakKeyDictionary[BaseException, Endpoints]] = WeakKeyDictionary()
+"""For the error of each failed attempt, the endpoints of the client that made it."""
 
 
 class AttemptError(Exception):
@@ -234,6 +238,7 @@ class Calls:
     def failed(self, endpoint: Endpoint, failure: Failure) -> None:
         """Update the endpoint's health and the leader after a failure. Call it before `failure.is_final` is used."""
         error = failure.error
+        _failed_at[error] = self.endpoints
         if self.token is not None and error.reason is Reason.UNAUTHENTICATED:
             failure.has_other_token = self.token.refused(error.metadata)
             return
@@ -246,6 +251,15 @@ class Calls:
             self.endpoints.forget_leader(endpoint)
         hint = error.metadata.get("leader_endpoint", "") if isinstance(error, NoLeader) else ""
         self.endpoints.learn_leader(hint)
+
+    def is_source_of(self, error: BaseException) -> bool | None:
+        """Return whether an error comes from this client's cluster or from another one; None if no request had it."""
+        source = _failed_at.get(error)
+        if source is None and isinstance(error.__cause__, TallystickError):
+            source = _failed_at.get(error.__cause__)
+        if source is None:
+            return None
+        return not {each.address for each in source.all()}.isdisjoint(each.address for each in self.endpoints.all())
 
     def answered(self, endpoint: Endpoint, header: common_pb2.ResponseHeader) -> None:
         """Update the endpoint's health and the leader after an answer."""

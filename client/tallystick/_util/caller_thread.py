@@ -39,22 +39,36 @@ def result_of(future: concurrent.futures.Future[T]) -> T:
 
 
 def run_with_callbacks(
-    loop: asyncio.AbstractEventLoop, submit: Submit[T], make: Callable[[CallerThread], Coroutine[object, None, T]]
+    loop: asyncio.AbstractEventLoop,
+    submit: Submit[T],
+    make: Callable[[CallerThread], Coroutine[object, None, T]],
+    if_cancelled: Callable[[], Exception] = concurrent.futures.CancelledError,
 ) -> T:
     """Run a coroutine whose callbacks are called on the waiting thread, and return its result.
 
     `make` gets a `CallerThread`, which wraps the callbacks. A signal that interrupts a callback or the waiting cancels
     the coroutine.
 
-    Raises:
-        concurrent.futures.CancelledError: the coroutine was cancelled.
+    Args:
+        if_cancelled: returns the error to raise if the coroutine was cancelled.
     """
     errands: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-    future = submit(make(CallerThread(loop, errands.put)))
+    errors: list[Exception] = []
+
+    async def run() -> T:
+        try:
+            return await make(CallerThread(loop, errands.put))
+        except Exception as error:
+            errors.append(error)  # asyncio replaces some errors on their way between threads, even by a cancel.
+            raise
+
+    future = submit(run())
     future.add_done_callback(lambda _: errands.put(None))
     try:
         while (errand := errands.get()) is not None:
             errand()
+        if errors or future.cancelled():
+            raise errors.pop() if errors else if_cancelled()  # noqa: TRY301
         return result_of(future)
     except BaseException:
         future.cancel()  # interrupted; no effect on a finished future

@@ -26,10 +26,25 @@ HELD: Final = "held"
 WINNER: Final = "winner"
 UNSEEN: Final = "unseen"
 UPCAST: Final = "upcast"
+DELAY: Final = "delay"
 _FORGOTTEN: Final = "forgotten"
 _KINDS: Final = {
     NOTE + kind: kind
-    for kind in (FAILURE, WAIT, OBJECT, ASKED, CANCELLED, WINNER, UNSEEN, UPCAST, DIVERGED, KEPT, HELD, _FORGOTTEN)
+    for kind in (
+        FAILURE,
+        WAIT,
+        OBJECT,
+        ASKED,
+        CANCELLED,
+        WINNER,
+        UNSEEN,
+        UPCAST,
+        DIVERGED,
+        KEPT,
+        HELD,
+        DELAY,
+        _FORGOTTEN,
+    )
 }
 
 

@@ -64,7 +64,7 @@ class OnceSteps:
         name = call.name
         try:
             return await self._replay.with_retries(
-                step_call.step, lambda number: self._replay.attempt(call, step_call, invoke, repeats=number > 0)
+                call, step_call.step, lambda _: self._replay.attempt(call, step_call, invoke, repeats=call.has_paused)
             )
         except Conflict as error:
             if error.reason not in _UNKNOWN or error.metadata.get("step") != name:
@@ -72,7 +72,7 @@ class OnceSteps:
             unknown = error
         if unknown.metadata.get("error_type") == GiveUp.__name__:
             return await self._replay.with_retries(
-                step_call.step, lambda _: self._replay.attempt(call, step_call, invoke)
+                call, step_call.step, lambda _: self._replay.attempt(call, step_call, invoke)
             )
         if await self._asking.has_happened(call, unknown):
             return await self._replay.log.step(name, returning(None), repeats=True)
@@ -99,4 +99,4 @@ async def make_with_first_arguments(replay: Replay, call: Call, step_call: StepC
         variants.remove(current)  # Nothing has happened with the old arguments, and the new ones may be accepted.
         return await replay.attempt(call, step_call, invoke, keeps_arguments=True)
 
-    return await replay.with_retries(step_call.step, attempt)
+    return await replay.with_retries(call, step_call.step, attempt)

@@ -13,7 +13,7 @@ import logging
 import math
 import shlex
 from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import aclosing, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -169,12 +169,16 @@ class Questions:
 
     Args:
         agent: returns an agent by its name.
+
+    Attributes:
+        storing: returns the block in which a question is written.
     """
 
     def __init__(self, calls: ClientCalls, namespace: str, agent: Callable[[str], Agent]) -> None:
         self._calls = calls
         self._namespace = namespace
         self._agent = agent
+        self.storing: Callable[[Question], AbstractAsyncContextManager[object]] = nullcontext
 
     async def ask(self, question: Question, timeout_s: float | None) -> JSON:
         """Return the answer to a question. The log has the command that answers it.
@@ -339,7 +343,8 @@ class Questions:
             raise Invalid(f"the id of a question has at most {ID_CHARS} characters", reason=Reason.INVALID_NAME)
         log = self._agent(question_log(question.agent, question.id))
         with suppress(Conflict):
-            await log.append(asking(question), expected_seq=0)
+            async with self.storing(question):
+                await log.append(asking(question), expected_seq=0)
             return
         stored, _ = await self._read(log, question.id)
         if not stored.is_same(question):
@@ -364,6 +369,13 @@ class Questions:
                 await self._next_event(name, revision)
                 state, revision = await self._state(log, question_id)
         return state[_ANSWER]
+
+    async def answered_unix_ms(self, question: Question) -> int:
+        """Return the cluster time at which an answered question got its answer; 0 if it has been withdrawn since."""
+        with suppress(NotFound):
+            log = self._agent(question_log(question.agent, question.id))
+            return (await log.read(consistency=Consistency.LINEARIZABLE)).time_unix_ms
+        return 0
 
     def _command(self, question: Question) -> str:
         """Return the command line that answers a question."""

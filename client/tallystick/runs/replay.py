@@ -74,6 +74,7 @@ class Call:
         outcome_seq: where an earlier execution of this run stored its outcome; otherwise 0.
         contestants: those of `Agent.first` that it is made in.
         began: its mark in the order of its scope.
+        has_paused: its last attempt is known to have failed, and the pause after that is over.
         to_forget: the notes of the inner calls whose failure ended its last attempt. They hold until the next attempt
             begins or its own failure is stored, so that a kill before that doesn't give it another attempt.
     """
@@ -97,6 +98,7 @@ class Call:
     outcome_seq: int = 0
     contestants: tuple[Contestant, ...] = ()
     began: int = 0
+    has_paused: bool = False
     attempts: int = 0
     to_forget: list[Note] = field(default_factory=list)
 
@@ -134,8 +136,14 @@ class Control(Protocol):
     async def admit(self, call: Call) -> None:
         """Raise the run's cancel if it is due here, or came here earlier. Hold back a new call if the worker stops."""
 
+    async def resume_attempts(self, call: Call) -> int:
+        """Wait for the rest of a pause that an earlier execution has stored, and return how many attempts failed."""
+
     async def attempt(self, call: Call, scope: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
         """Call the function of a step, and store its output before its result."""
+
+    async def pause(self, call: Call, failed: int, error: str, pause_s: float) -> None:
+        """Wait between two attempts. A long pause is stored, and the run gives up its worker."""
 
     async def call_was_made(self, call: Call, error: BaseException | None) -> None:
         """Raise `Suspended` in place of an error which says that the store is lost, so that it isn't remembered."""
@@ -345,9 +353,10 @@ class Replay:
             if self.control:
                 await self.control.admit(call)
 
-    async def with_retries(self, step: StepFunction, attempt: Callable[[int], Awaitable[JSON]]) -> JSON:
+    async def with_retries(self, call: Call, step: StepFunction, attempt: Callable[[int], Awaitable[JSON]]) -> JSON:
         """Return the result of the first attempt (0, 1, ...) that succeeds, or raise the error of the last one."""
-        for number in itertools.count(1):
+        failed = await self.control.resume_attempts(call) if self.control else 0
+        for number in itertools.count(failed + 1):
             try:
                 return await attempt(number - 1)
             except Exception as error:
@@ -357,7 +366,9 @@ class Replay:
                 text = "step %s of agent %s failed (%s), attempt %d of %d: next one in %.1f s"
                 what = error_line(error, self._guard)
                 logger.warning(text, step.label, self._agent, what, number, step.retry.attempts, pause_s)
-            await asyncio.sleep(0 if self.skips_pauses else pause_s)
+            pause_s = 0 if self.skips_pauses else pause_s
+            await (self.control.pause(call, number, what, pause_s) if self.control else asyncio.sleep(pause_s))
+            call.has_paused = True
         raise AssertionError("the last attempt returns or raises")
 
     async def attempt(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from bdb import BdbQuit
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from random import Random
 from typing import Any, Final, TypeAlias, final
@@ -30,6 +30,7 @@ Backoff: TypeAlias = "float | Callable[[int], float]"
 """The first pause in seconds, or a function that returns the pause after the attempt with a given number."""
 
 _FINAL: Final = "tallystick_is_final"
+_ORDINARY: Final = "tallystick_is_ordinary"
 _MISTAKES: Final = (TypeError, NameError, AttributeError)
 
 
@@ -85,7 +86,8 @@ class RetryPolicy:
 
     def pause_s(self, error: Exception, attempt: int, rng: Random) -> float | None:
         """Return the pause after the attempt with this number (1, 2, ...) has failed; None if it was the last."""
-        if attempt >= self.attempts or isinstance(error, TallystickError | GiveUp | BdbQuit) or _FINAL in vars(error):
+        is_own = isinstance(error, TallystickError) and not is_ordinary(error)
+        if attempt >= self.attempts or is_own or isinstance(error, GiveUp | BdbQuit) or _FINAL in vars(error):
             return None
         wanted = self._wanted(error)
         if wanted is None or wanted is False:
@@ -119,6 +121,31 @@ def mark_final(error: BaseException) -> None:
     """Mark the error of a step that has had all its attempts, so that an outer step does not try all of them again."""
     with suppress(AttributeError, TypeError):  # a class without a dictionary
         vars(error)[_FINAL] = True
+
+
+def mark_ordinary(error: TallystickError) -> None:
+    """Mark the outage of something other than the run's own store, which counts like that of any other service."""
+    vars(error)[_ORDINARY] = True
+
+
+def is_ordinary(error: TallystickError) -> bool:
+    """Return whether an error has that mark."""
+    return _ORDINARY in vars(error)
+
+
+@contextmanager
+def exit_as_error(label: str) -> Iterator[None]:
+    """Let `sys.exit` fail a step. If it left a task, it would end the event loop with all other runs."""
+    try:
+        yield
+    except SystemExit as exit_:
+        from tallystick._inspection.stacks import is_from_signal_handler
+
+        if is_from_signal_handler(exit_):
+            raise
+        error = RuntimeError(f"step {label} called sys.exit")
+        mark_final(error)
+        raise error from exit_
 
 
 def _is_seconds(value: object) -> bool:

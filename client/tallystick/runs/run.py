@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+import os
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Final, cast
@@ -12,6 +13,7 @@ from tallystick._inspection.closures import has_other_closure
 from tallystick._inspection.stacks import calling_line
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._rpc.forks import forked_error
 from tallystick._util.caller_thread import Submit, run_with_callbacks, running_loop
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid
@@ -26,9 +28,10 @@ from tallystick.runs.identity import (
 )
 from tallystick.runs.once_per import OnceSteps, make_with_first_arguments
 from tallystick.runs.replay import Call, Invoke, Replay
-from tallystick.runs.retry import GiveUp
+from tallystick.runs.retry import GiveUp, exit_as_error
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
 from tallystick.runs.step_function import StepCall, StepFunction
+from tallystick.runs.threads import POOL_TASK, ThreadCancels
 
 
 class Run:
@@ -64,7 +67,10 @@ class Run:
         self.loop: Final = asyncio.get_running_loop()
         self.submit: Final[Submit[JSON]] = submit or partial(asyncio.run_coroutine_threadsafe, loop=self.loop)
         self.threads: Final[dict[object, int]] = {}
+        self.cancels: Final = ThreadCancels()
         self.has_ended = False
+        self._is_async_workflow = bool(workflow) and submit is None
+        self._pid = os.getpid()
         self.given_agent: object = None
         self.effect_seed = ""
         self._once = OnceSteps(replay, asking)
@@ -82,14 +88,23 @@ class Run:
         Raises:
             RuntimeError: this is the thread of the event loop, which the function would block.
         """
+        if os.getpid() != self._pid:  # A forked child has no event loop that would answer.
+            raise forked_error()
         if running_loop() is self.loop:
             raise RuntimeError(
                 f"{call.step.label} is a plain function, which would block the event loop: "
                 f"use `await asyncio.to_thread({call.step.label.rpartition('.')[2]}, ...)`"
             )
+        if self._is_async_workflow and POOL_TASK.get() is None:
+            POOL_TASK.set(self.cancels.new_task())  # `asyncio.to_thread` gives each function a context of its own.
+
+        def invoke(call: StepCall, inner: Scope, filled: Mapping[str, object]) -> JSON:
+            with exit_as_error(call.step.label) if self._is_async_workflow else nullcontext():
+                return call.run_plain(inner, filled)
+
         caller = scope.caller(is_thread=True)
         result = run_with_callbacks(
-            self.loop, self.submit, lambda here: self._call(caller, call, cast("Invoke", here(StepCall.run_plain)))
+            self.loop, self.submit, lambda here: self._call(caller, call, cast("Invoke", here(invoke)))
         )
         return call.step.types.convert("return", result)
 
@@ -126,7 +141,7 @@ class Run:
                         if call.name in replay.stored.by_name:
                             call.found = await replay.log.find(call.name)
                         return await make_with_first_arguments(replay, call, step_call, invoke)
-                    return await replay.with_retries(step, lambda _: replay.attempt(call, step_call, invoke))
+                    return await replay.with_retries(call, step, lambda _: replay.attempt(call, step_call, invoke))
                 except GiveUp as given_up:
                     error = given_up.error
                 raise error

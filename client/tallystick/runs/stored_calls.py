@@ -101,6 +101,13 @@ class StoredCalls:
         ]
         return sorted((each for each in own if each.seq > first.seq), key=lambda each: -each.seq)
 
+    async def inside(self, outer: str, names: Iterable[str]) -> list[str]:
+        """Return those of the named calls that were made inside a step, at any depth."""
+        calls, outer_id = [self.by_name[name] for name in names if name in self.by_name], digest_of(outer)
+        unread = (each for each in calls if each.origin == Origin())
+        await self._with_origins(sorted(unread, key=lambda each: each.step.begun_seq if each.step else 0))
+        return [each.name for each in calls if outer_id in each.origin.outer_ids]
+
     def may_be_inside_asked_step(self, stored: StoredCall, scope: Scope) -> bool:
         """0.3.0 stored no outer steps. Return whether a call began during a step that this execution has asked for."""
         own, asked = {each.id for each in scope.chain}, scope.chain[0].asked

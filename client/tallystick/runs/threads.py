@@ -8,7 +8,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
+from functools import partial
+from types import TracebackType
 from typing import Final, ParamSpec, TypeVar
+from weakref import WeakSet
 
 from tallystick._inspection.stacks import callers
 from tallystick.runs.pitfalls import warn_once
@@ -23,26 +26,97 @@ _open_runs: Final[dict[object, frozenset[threading.Thread]]] = {}
 """For each run that is open in this process, the threads that existed when it began."""
 
 
-class _PoolTask:
-    """Identifies one call of `RunExecutor.submit`."""
+class PoolTask:
+    """Identifies one call of `RunExecutor.submit`, or another thread on which an async workflow calls steps."""
 
 
-POOL_TASK: Final[ContextVar[_PoolTask | None]] = ContextVar("tallystick_pool_task", default=None)
+POOL_TASK: Final[ContextVar[PoolTask | None]] = ContextVar("tallystick_pool_task", default=None)
 """The task of a pool that the running code belongs to."""
+
+
+class ThreadCancels:
+    """Says which threads of a run still have to get its cancel. None stands for the run's own function.
+
+    Each task of a pool that was in use before the cancel gets it once, unless it was submitted as cleanup. If a task
+    ends with the cancel, the code that has submitted it gets the cancel too.
+
+    Attributes:
+        error: the class of the cancel, once any code has got it.
+        on_passed: called on any thread when a task has ended with the cancel.
+    """
+
+    def __init__(self) -> None:
+        self.error: type[BaseException] | None = None
+        self.on_passed: Callable[[], object] = lambda: None
+        self._earlier: WeakSet[object] = WeakSet()
+        self._passed_to: set[PoolTask | None] = set()
+        self._taken: set[PoolTask | None] = set()
+
+    def new_task(self, pool: object = None) -> PoolTask:
+        """Return a task that the calling code starts."""
+        task, parent = PoolTask(), POOL_TASK.get()
+        if self.error is None:
+            self._earlier.update(filter(None, (task, pool)))
+        elif self.is_due(parent) or (pool in self._earlier and parent not in self._taken):
+            self._earlier.add(task)
+        return task
+
+    def is_due(self, task: PoolTask | None) -> bool:
+        """Return whether a task of a cancelled run gets the cancel at its next call."""
+        return task not in self._taken and (task in self._earlier or task in self._passed_to)
+
+    def take(self, task: PoolTask | None, error: type[BaseException]) -> None:
+        """Record that a task gets the cancel."""
+        self.error = error
+        self._taken.add(task)
+
+    def run(self, parent: PoolTask | None, function: Callable[[], ResultT]) -> ResultT:
+        """Call the function of a task. Its cancel must not get lost in a future that nobody looks at."""
+        try:
+            return function()
+        except BaseException as error:
+            if type(error) is self.error:
+                self._passed_to.add(parent)
+                self.on_passed()
+            raise
+
+    def result(self, result: Callable[..., ResultT], timeout: float | None = None) -> ResultT:
+        """Return the result of a future. Code that gets the cancel here doesn't get it again in its cleanup."""
+        try:
+            return result(timeout)
+        except BaseException as error:
+            if type(error) is self.error:
+                self._taken.add(POOL_TASK.get())
+            raise
+
+    def raise_if_passed(self) -> None:
+        """Raise the cancel if a task of the calling code has ended with it, and that code hasn't got it yet."""
+        if self.error and (task := POOL_TASK.get()) in self._passed_to and self.is_due(task):
+            self._taken.add(task)
+            raise self.error
 
 
 class RunExecutor(ThreadPoolExecutor):
     """A pool of threads whose tasks belong to the code that submitted them. `Agent.executor` returns it."""
 
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.shutdown()
+        if error is None and (scope := CURRENT.get()) is not None:
+            scope.run.cancels.raise_if_passed()
+
     def submit(self, fn: Callable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs) -> Future[ResultT]:
         """Call a function in the pool, within the caller's run and step."""
-        context, task, scope = copy_context(), _PoolTask(), CURRENT.get()
+        context, parent, scope = copy_context(), POOL_TASK.get(), CURRENT.get()
+        cancels = ThreadCancels() if scope is None else scope.run.cancels
+        task = cancels.new_task(self)
         threads = {} if scope is None or scope.inside else scope.run.threads
         context.run(POOL_TASK.set, task)
 
         def call() -> ResultT:
             threads[task] = threading.get_ident()
-            return context.run(fn, *args, **kwargs)
+            return context.run(cancels.run, parent, partial(fn, *args, **kwargs))
 
         threads[task] = 0
         try:
@@ -51,6 +125,8 @@ class RunExecutor(ThreadPoolExecutor):
             del threads[task]
             raise
         future.add_done_callback(lambda _: threads.pop(task))
+        if scope is not None and scope.run.workflow:  # A pool offers no way to choose the class of its futures.
+            vars(future)["result"] = partial(cancels.result, future.result)
         return future
 
 

@@ -98,7 +98,7 @@ class _OutputKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OutputKind
     OUTPUT_KIND_UNSPECIFIED: _OutputKind.ValueType  # 0
     OUTPUT_KIND_VALUE: _OutputKind.ValueType  # 1
     OUTPUT_KIND_RESET: _OutputKind.ValueType  # 2
-    """the step is attempted again, so its earlier values no longer count"""
+    """the step's earlier values no longer count, as after a failed attempt"""
     OUTPUT_KIND_USAGE: _OutputKind.ValueType  # 3
 
 class OutputKind(_OutputKind, metaclass=_OutputKindEnumTypeWrapper): ...
@@ -106,7 +106,7 @@ class OutputKind(_OutputKind, metaclass=_OutputKindEnumTypeWrapper): ...
 OUTPUT_KIND_UNSPECIFIED: OutputKind.ValueType  # 0
 OUTPUT_KIND_VALUE: OutputKind.ValueType  # 1
 OUTPUT_KIND_RESET: OutputKind.ValueType  # 2
-"""the step is attempted again, so its earlier values no longer count"""
+"""the step's earlier values no longer count, as after a failed attempt"""
 OUTPUT_KIND_USAGE: OutputKind.ValueType  # 3
 Global___OutputKind: _TypeAlias = OutputKind  # noqa: Y015
 
@@ -164,6 +164,8 @@ class RunInfo(_message.Message):
     OUTPUTS_FIELD_NUMBER: _builtins.int
     OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
     HAS_RUN_BEFORE_FIELD_NUMBER: _builtins.int
+    HAS_NO_DELAYS_FIELD_NUMBER: _builtins.int
+    IS_FREE_OF_PAUSE_FIELD_NUMBER: _builtins.int
     ARGUMENTS_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
     agent: _builtins.str
@@ -202,6 +204,12 @@ class RunInfo(_message.Message):
     """0 once its output has been removed"""
     has_run_before: _builtins.bool
     """it was claimed before, so it may have steps"""
+    has_no_delays: _builtins.bool
+    """The next two save the client a read. Older nodes never set them.
+    it waits, and has no step `tallystick.delay` that would say why
+    """
+    is_free_of_pause: _builtins.bool
+    """in the answer to a claim: nobody has asked to pause its agent"""
     arguments: _builtins.bytes
     """Listings leave out the next two. Both are JSON.
     {"args": [...], "kwargs": {...}}
@@ -245,12 +253,14 @@ class RunInfo(_message.Message):
         outputs: _builtins.int = ...,
         output_bytes: _builtins.int = ...,
         has_run_before: _builtins.bool = ...,
+        has_no_delays: _builtins.bool = ...,
+        is_free_of_pause: _builtins.bool = ...,
         arguments: _builtins.bytes = ...,
         result: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "cancel", b"cancel", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "token", b"token", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "cancel", b"cancel", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "token", b"token", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1197,10 +1207,13 @@ class TakeMessageRequest(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     step: _builtins.str
     """identifies a retry"""
     actor: _builtins.str
+    until_unix_ms: _builtins.int
+    """a message that was sent after this time stays in the inbox; 0: no deadline"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     def __init__(
@@ -1210,10 +1223,11 @@ class TakeMessageRequest(_message.Message):
         epoch: _builtins.int = ...,
         step: _builtins.str = ...,
         actor: _builtins.str = ...,
+        until_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "epoch", b"epoch", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "epoch", b"epoch", "step", b"step", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1225,8 +1239,11 @@ class TakeMessageResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
+    IS_LATE_FIELD_NUMBER: _builtins.int
     value: _builtins.bytes
     """JSON; empty if the inbox has no message"""
+    is_late: _builtins.bool
+    """the deadline has passed, and the first message was sent after it"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(
@@ -1234,10 +1251,11 @@ class TakeMessageResponse(_message.Message):
         *,
         header: _common_pb2.ResponseHeader | None = ...,
         value: _builtins.bytes = ...,
+        is_late: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "is_late", b"is_late", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,13 +4,17 @@ The first execution that delivers it notes where the code was: the calls in prog
 the lines at which its tasks waited outside calls. It also notes which of those calls the cancel ended, and which
 continued, as a step does that catches it. A later execution holds back those calls and all later ones, whatever is
 stored for them, until the code is at that place again. It then cancels the code in the same way.
+
+Threads can't be interrupted, so each gets the cancel in one of its calls. `ThreadCancels` says which threads do.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections import Counter
+from contextlib import suppress
 from typing import Final
 
 from tallystick._model.digests import digest_of
@@ -18,10 +22,14 @@ from tallystick.runs.notes import CANCELLED, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.threads import POOL_TASK, PoolTask
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.code import Code
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Cancelled
+
+THREAD_STEPS_S: Final = 600.0
+"""How long the cleanup of a cancelled run, and the end of any run, wait for a step that still works on a thread."""
 
 _QUIET_S: Final = 2.0
 """A replay that makes no call gets the cancel after this long, if nothing suggests that it will make one."""
@@ -29,6 +37,8 @@ _LONGEST_S: Final = 60.0
 """The same, whatever its tasks are doing."""
 _LOOK_AGAIN_S: Final = 0.1
 _PLACE, _ENDED, _CONTINUED = "place", "ended", "continued"
+
+logger = logging.getLogger(__name__)
 
 
 class Cancellation:
@@ -49,6 +59,14 @@ class Cancellation:
         self._last_kept = ""
         self._outermost: dict[str, str] = {}
         """For the name of each call in progress, the key of the call outside steps that it belongs to."""
+        self._tasks: dict[str, PoolTask | None] = {}
+        """For the name of each call in progress on a thread, the task that makes it."""
+        self._at_work: dict[Call, bool] = {}
+        """The calls that threads are making, each with whether it began before the cancel."""
+        self._threads = scope.run.cancels
+        self._threads.on_passed = self._interrupt_waits_soon
+        self._retries = stored.retries
+        """How often the run had been retried when its code first got the cancel."""
         self._open: dict[str, None] = {}
         self._returned = 0
         self._returned_s = 0.0
@@ -64,6 +82,9 @@ class Cancellation:
         """Call this when the code has started. `last_kept` is the name of its newest kept result, or ""."""
         self._last_kept, self._returned_s = last_kept, self._loop.time()
         if self.is_wanted:
+            notes, counts = self._scope.run.replay.notes, range(self._retries, -1, -1)
+            noted = (each for each in counts if notes.get(CANCELLED, digest_of([_PLACE, "", each])))
+            self._retries = next(noted, self._retries)
             self._earlier = self._note(_PLACE)
             if self._earlier is not None:
                 self._to_reach = set(self._earlier.value["open"])
@@ -85,11 +106,11 @@ class Cancellation:
                 self._delivering = asyncio.create_task(self._deliver_when_due())
 
     def was_missed(self) -> bool:
-        """Return whether the code has not got the cancel though an earlier execution has, and warn about that."""
+        """Return whether the function has not got a cancel that ended an earlier execution or one of its threads."""
         is_missed = self._earlier is not None and not self.is_delivered
         if is_missed:
             self._warn_of_other_place()
-        return is_missed
+        return is_missed or self._threads.is_due(None)
 
     # The calls of the code
 
@@ -97,6 +118,8 @@ class Cancellation:
         """Record a call that has got its key."""
         inside = call.caller.scope.inside
         self._outermost[call.name] = self._outermost.get(inside, call.key)
+        if self._code.is_blocking or call.caller.is_thread:
+            self._tasks[call.name] = POOL_TASK.get()
         if not inside:
             self._open[call.key] = None
         if call.name == self._last_kept:
@@ -105,6 +128,8 @@ class Cancellation:
     def call_ends(self, call: Call) -> None:
         """Record that the code gets the outcome of a call."""
         self._outermost.pop(call.name, None)
+        self._tasks.pop(call.name, None)
+        self.rests(call)
         if call.key in self._open:
             del self._open[call.key]
             self._returned, self._returned_s = self._returned + 1, self._loop.time()
@@ -120,26 +145,53 @@ class Cancellation:
                     raise
         if not call.has_outcome:
             self._is_replaying = False
+            if self.is_delivered and not call.caller.scope.inside:
+                await self.wait_for_threads(is_cleanup=True)
+            if call.caller.is_thread:
+                self._at_work[call] = not self.is_delivered
+
+    def rests(self, call: Call) -> None:
+        """Record that a call has no effect until it is admitted again."""
+        self._at_work.pop(call, None)
+
+    async def wait_for_threads(self, *, is_cleanup: bool = False) -> None:
+        """Wait for the steps that work on threads. Cleanup waits only for those that began before the cancel."""
+        until_s = self._loop.time() + THREAD_STEPS_S
+        while not self._suspension.over.done():
+            waiting = {self._outermost.get(wait.call) for wait in self._suspension.waits}
+            calls = [call for call, is_earlier in self._at_work.items() if is_earlier or not is_cleanup]
+            if not (calls := [call for call in calls if self._outermost.get(call.name, "") not in waiting]):
+                return
+            if self._loop.time() >= until_s:
+                for call in calls:
+                    logger.warning("run %s no longer waits for the thread of step %s", self._stored.id, call.label)
+                    self.rests(call)
+            await asyncio.wait([self._suspension.over], timeout=_LOOK_AGAIN_S)
 
     def came_before(self, call: Call) -> bool:
         """Return whether an earlier execution got the cancel before the stored outcome of this call."""
         if self._code.is_blocking:
-            return call.key in self._to_reach
+            return self._was_reached(call.key)
         if self._earlier is None or self.is_delivered:
             return False
         return call.key in self._to_reach or call.outcome_seq > self._earlier.seq or bool(self._note(_ENDED, call.key))
 
     async def hold(self, call: Call) -> None:
         """Raise the cancel in a call that has no outcome yet, if it is due. Return if it belongs to other calls."""
-        if self._code.is_blocking:
-            self.raise_in_thread(call.name)
-        elif self._is_pending:
+        if self._is_pending and not self._code.is_blocking:
             self._held[call.key] = self._loop.create_future()
             try:
                 self._tell_news()
                 await self._held[call.key]
+            except asyncio.CancelledError:
+                if not (call.caller.is_thread and self.is_delivered):
+                    raise
+                self._threads.take(POOL_TASK.get(), Cancelled)
+                raise Cancelled from None
             finally:
                 del self._held[call.key]
+        if self._code.is_blocking or not call.has_outcome:
+            self.raise_in_thread(call.name)
 
     def _has_continued(self, call: Call) -> bool:
         """Return whether this call had an outcome in an earlier execution, although the cancel had reached it."""
@@ -156,29 +208,45 @@ class Cancellation:
         if self.is_delivered and call.key in self._open:
             self._add_note(_ENDED, call.key)
 
-    # Blocking code, which gets the cancel only in calls
+    # Threads, which get the cancel only in calls
 
     def raise_in_thread(self, name: str) -> None:
         """Raise the cancel in the call with this name, if it is due there. Any thread may call this."""
-        key = self._outermost.get(name, "")
-        if key and (key in self._to_reach or self._is_due_in_threads):
-            self._take_in_threads([key])
+        key, task = self._outermost.get(name, ""), POOL_TASK.get()
+        if name in self._tasks and (self._was_reached(key) or self._is_due_in(task)):
+            self._take_in_threads({name: task})
             raise Cancelled
 
     def interrupt_waits(self) -> None:
-        """Raise the cancel in the waits of blocking code, if it is due."""
-        if self._code.is_blocking and self._suspension.waits and self._is_due_in_threads:
-            self._take_in_threads([self._outermost.get(wait.call, "") for wait in self._suspension.waits])
-            self._suspension.interrupt(Cancelled(), lambda _: True)
+        """Raise the cancel in the waits of threads, where it is due."""
+        names = [wait.call for wait in self._suspension.waits if wait.call in self._tasks] if self.is_wanted else []
+        if due := {name: self._tasks[name] for name in names if self._is_due_in(self._tasks[name])}:
+            self._take_in_threads(due)
+            self._suspension.interrupt(Cancelled(), lambda wait: wait.call in due)
 
-    @property
-    def _is_due_in_threads(self) -> bool:
-        """If an earlier execution got it in a call that has not come yet, another thread may still make that call."""
-        return self._is_pending and (self._earlier is None or len(self._scope.run.threads) <= 1)
+    def _interrupt_waits_soon(self) -> None:
+        with suppress(RuntimeError):  # The client has been closed.
+            self._loop.call_soon_threadsafe(self.interrupt_waits)
 
-    def _take_in_threads(self, keys: list[str]) -> None:
-        if self._earlier is not None and self._to_reach.isdisjoint(keys):
+    def _was_reached(self, key: str) -> bool:
+        """Return whether blocking code got the cancel in this call in an earlier execution, and not yet in this one."""
+        if not self._code.is_blocking or self._earlier is None or key in self._reached:
+            return False
+        return key in self._to_reach or bool(self._note(_ENDED, key) or self._note(_CONTINUED, key))
+
+    def _is_due_in(self, task: PoolTask | None) -> bool:
+        if not self._code.is_blocking:
+            return self.is_delivered and self._threads.is_due(task)
+        # If an earlier execution got it in a call that has not come yet, another thread may still make that call.
+        is_first = self._is_pending and (self._earlier is None or len(self._scope.run.threads) <= 1)
+        return is_first or (self.is_wanted and self._threads.is_due(task))
+
+    def _take_in_threads(self, tasks: dict[str, PoolTask | None]) -> None:
+        keys = [self._outermost.get(name, "") for name in tasks]
+        if self._earlier and not (any(map(self._was_reached, keys)) or any(map(self._threads.is_due, tasks.values()))):
             self._warn_of_other_place()
+        for task in tasks.values():
+            self._threads.take(task, Cancelled)
         self.is_delivered = self._suspension.knows_cancel = True
         self._to_reach.difference_update(keys)
         self._reached.update(keys)
@@ -210,6 +278,8 @@ class Cancellation:
             self._warn_of_other_place()
         self.is_delivered = self._suspension.knows_cancel = True
         self._reached, self._code.stop_at = set(self._open), ""
+        self._threads.take(None, Cancelled)
+        self.interrupt_waits()
         if self._code.future is not None:
             self._code.future.cancel()
 
@@ -254,6 +324,8 @@ class Cancellation:
         return self.is_wanted and not self.is_delivered
 
     def _note_place(self, keys: list[str]) -> None:
+        if self._note(_PLACE) is not None:
+            return
         position = self._code.position if self._code.survey().is_main_at_work() else ""
         self._add_note(_PLACE, open=keys, returned=self._returned, position=position, places=self._code.places())
 
@@ -266,7 +338,7 @@ class Cancellation:
             self._scope.run.replay.notes.add(CANCELLED, self._note_key(what, key), value)
 
     def _note_key(self, what: str, key: str) -> str:
-        return digest_of([what, key, self._stored.retries])  # A run that is retried can be cancelled anew.
+        return digest_of([what, key, self._retries])
 
     def _warn_of_other_place(self) -> None:
         warn_once(

@@ -20,6 +20,7 @@ from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.current import CURRENT
 from tallystick.runs.run import Run
+from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.values import Suspended
 
 
@@ -86,6 +87,8 @@ class Code:
 
         Otherwise `gather(return_exceptions=True)` would return that exception, and a wait for a queue would never end.
         """
+        for task in list(self._calls):  # The next execution gives their errors to the code.
+            task.add_done_callback(retrieve)
         if not (assumptions.hold() or self.main is None or self.is_main_in_call or self.main.cancelling()):
             self.main.cancel()
         survey = self.survey()
@@ -156,6 +159,7 @@ class Code:
 
     def _call(self, function: Callable[[], object], future: asyncio.Future[object]) -> None:
         self._run.threads[self] = threading.get_ident()
+        POOL_TASK.set(None)  # A task of another run may have started the worker.
         try:
             end = functools.partial(future.set_result, function())
         except SystemExit:

@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Final
 from weakref import WeakSet
 
 from tallystick._model.conversion import to_json
-from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.errors import Invalid, QuotaExceeded, Reason
+from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.runs.identity import ASK
-from tallystick.runs.log import AgentLog
 from tallystick.runs.races import FIRST
 from tallystick.runs.replay import Call
+from tallystick.runs.retry import exit_as_error, mark_ordinary
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
-from tallystick.workflows.output import Output
+from tallystick.workflows.delays import Delays
+from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Suspended
@@ -36,24 +37,19 @@ _COUNTED: Final = frozenset({RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_i
 
 
 class WorkflowControl:
-    """The `Control` of one execution. `runs/replay.py` says when each method is called.
-
-    Attributes:
-        attempts: the number of the newest attempt at each step, which its output carries.
-    """
+    """The `Control` of one execution. `runs/replay.py` says when each method is called."""
 
     def __init__(
         self,
         stored: workflow_pb2.RunInfo,
         store: WorkflowStore,
-        log: AgentLog,
-        output: Output,
+        output: StepOutput,
+        delays: Delays,
         code: Code,
         suspension: Suspension,
         cancellation: Cancellation,
     ) -> None:
-        self.attempts: dict[str, int] = {}
-        self._stored, self._store, self._log, self._output = stored, store, log, output
+        self._stored, self._store, self._output, self._delays = stored, store, output, delays
         self._code, self._suspension, self._cancellation = code, suspension, cancellation
         self._call_count = 0
         self._overtaken: dict[str, WeakSet[object]] = {}
@@ -79,28 +75,51 @@ class WorkflowControl:
         self._cancellation.call_begins(call)
 
     async def admit(self, call: Call) -> None:
+        if call.caller.scope.inside:
+            await self._output.keep_order(call)
         await self._cancellation.admit(call)
         if not call.has_outcome:
             await self._suspension.before_making(call.caller.scope)
 
+    async def resume_attempts(self, call: Call) -> int:
+        if self._delays.is_pausing(call):
+            await self._wait_for_attempt(call, 0)
+            call.has_paused = True
+        return self._delays.failed_attempts(call)
+
     async def attempt(self, call: Call, scope: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
-        self._begin_attempt(scope, int(call.found is not None))
+        self._output.begin_attempt(scope, int(call.found is not None))
+        is_parallel = asyncio.current_task() is not self._code.main  # `Code` guards the function's own task.
         try:
-            with self._suspension.in_step(scope, is_thread=call.caller.is_thread):
+            with (
+                self._suspension.in_step(scope, is_thread=call.caller.is_thread),
+                self.in_users_code(),
+                exit_as_error(call.label) if is_parallel else nullcontext(),
+            ):
                 result = await function()
         finally:
             await self._suspension.check_not_held(scope)
-        await self._output.flush()  # Before the result is stored, since a kept step emits nothing again.
+        await self._output.flush(scope)
         await scope.run.replay.notes.write()
         await self._suspension.check_not_over()
         return result
 
+    async def pause(self, call: Call, failed: int, error: str, pause_s: float) -> None:
+        await self._delays.store_pause(call, failed, error, pause_s)
+        await self._wait_for_attempt(call, pause_s)
+
     async def call_was_made(self, call: Call, error: BaseException | None) -> None:
+        if isinstance(error, Unavailable | Undecided) and self._store.calls.is_source_of(error) is False:
+            mark_ordinary(error)
         self._suspension.raise_if_lost(error)
+        if isinstance(error, Exception):
+            await self._output.withdraw(call)
         if isinstance(error, Exception | None):
             await self._cancellation.note_outcome(call)
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
+        if call.failure is not None and isinstance(error, Unavailable | Undecided):
+            mark_ordinary(error)  # No other outage is stored.
         try:
             self._suspension.raise_if_lost(error)  # The look-up may have failed.
             if is_cancel(error):
@@ -117,28 +136,26 @@ class WorkflowControl:
         if self._suspension.over.done() and not scope.run.has_ended:
             raise Suspended
         scope.run.check_running()
-        if kind == workflow_pb2.OUTPUT_KIND_VALUE and self._code.is_blocking and scope.inside:
+        if kind == workflow_pb2.OUTPUT_KIND_VALUE and scope.inside:
             self._cancellation.raise_in_thread(scope.inside)
-        if scope.inside and not scope.attempt:  # It is the effect of `agent.step`.
-            self._begin_attempt(scope, int(self._stored.has_run_before))
         text = self._store.values.text(to_json(value))
-        if not scope.inside:  # The node knows it by this name if an earlier execution has emitted it.
-            digest = digest_of([kind, text.decode()])
-            step = f"{digest}:{scope.counts.next(digest)}"
-        elif scope.attempt == self.attempts[scope.inside]:
-            step = scope.inside.removeprefix(f"{scope.run.name}:")
-        else:
-            return  # A thread or task has outlived its attempt.
-        event = workflow_pb2.OutputEvent(kind=kind, step=step, attempt=scope.attempt, value=text)
-        self._output.add(event, self._log.deferred_begin(scope.inside))
+        self._output.add(scope, kind, text)
 
-    def _begin_attempt(self, scope: Scope, assumed: int) -> None:
-        """Number the attempt at a step, after `assumed` others if none is known, and withdraw the output of those."""
-        earlier = self.attempts.get(scope.inside, assumed)
-        scope.attempt = self.attempts[scope.inside] = earlier + 1
-        if earlier:
-            kind, name = workflow_pb2.OUTPUT_KIND_RESET, scope.inside.removeprefix(f"{scope.run.name}:")
-            self._output.add(workflow_pb2.OutputEvent(kind=kind, step=name, attempt=scope.attempt))
+    @contextmanager
+    def in_users_code(self) -> Iterator[None]:
+        """Let an outage in the block count as an ordinary error, unless it is one of the run's own store."""
+        try:
+            yield
+        except (Unavailable, Undecided) as error:
+            if not (self._store.calls.closed or self._store.calls.is_source_of(error)):
+                mark_ordinary(error)
+            raise
+
+    async def _wait_for_attempt(self, call: Call, pause_s: float) -> None:
+        self._cancellation.rests(call)
+        await self._delays.wait(call, pause_s)
+        if call.caller.is_thread:
+            await self._cancellation.admit(call)
 
     def _check_order(self, call: Call) -> None:
         """Refuse a call if an equal one has come first by chance, since a later execution could swap their outcomes.

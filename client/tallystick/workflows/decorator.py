@@ -64,6 +64,15 @@ class Workflow(Generic[ResultT]):
         """Raise `TypeError` if the function cannot be called with an agent and these arguments."""
         self._bind(None, args, kwargs)
 
+    def unknown_arguments(self, stored: JSON) -> str:
+        """Say which of the stored arguments the function has no parameter for; "" if it knows them all."""
+        args, kwargs = read_arguments(stored)
+        try:
+            self._signature.bind_partial(None, *args, **kwargs)
+        except TypeError as error:
+            return str(error)
+        return ""
+
     def with_arguments(self, agent: object, stored: JSON, *, is_strict: bool = False) -> Callable[[], Any]:
         """Return the call of the function with stored arguments, which get the types of their annotations.
 

@@ -32,7 +32,7 @@ def emit(value: object) -> Emitted:
 
     Any client can follow the values with `RunHandle.output`. A value is stored within 50 ms, and always before the
     result of the step that emitted it. If that step is attempted again, readers first get a `"reset"` event, so that
-    they can drop the output of the earlier attempt.
+    they can drop the output of the earlier attempt. They also get one if the step fails for good.
 
     Outside a workflow, the call does nothing. Async code may await it, which lets other tasks run.
 
@@ -41,7 +41,7 @@ def emit(value: object) -> Emitted:
             await tallystick.emit(token)
 
     Raises:
-        Invalid: The value is not JSON, or is larger than 256 KiB.
+        Invalid: The value is not JSON, is larger than 256 KiB, or is nested deeper than 100 levels.
         QuotaExceeded: The output of the run has reached 32 MiB.
     """
     _add(workflow_pb2.OUTPUT_KIND_VALUE, value)

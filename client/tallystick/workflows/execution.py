@@ -12,8 +12,8 @@ import inspect
 import logging
 import re
 import traceback
-from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import partial
@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._shared.calls import ClientCalls
-from tallystick.errors import Conflict, Reason, Refused, TallystickError
+from tallystick.errors import Conflict, NotFound, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.watchdog import WORKFLOW
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking
@@ -35,18 +35,21 @@ from tallystick.runs.replay import Call, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run, recorded
 from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.step_function import Unfreezing
 from tallystick.runs.stored_errors import stored_error
 from tallystick.runs.threads import watching_threads
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
 from tallystick.workflows.control import WorkflowControl
+from tallystick.workflows.delays import Delays
 from tallystick.workflows.hold import Hold
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.saves import Saves
+from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import Duration
 from tallystick.workflows.suspension import Suspension
-from tallystick.workflows.values import Suspended, steps_name
+from tallystick.workflows.values import Cancelled, Suspended, steps_name
 from tallystick.workflows.waits import Waits
 
 if TYPE_CHECKING:
@@ -118,10 +121,12 @@ class Execution:
         self.agent: Final = (agent.namespace, agent.name, agent.branch)
         self.gate: Final = PauseGate()
         self.is_strict: Final = is_strict or workflow.strict
+        self.is_free_of_pause: Final = stored.is_free_of_pause
         self.is_end_stored = False
         self._calls: ClientCalls = self.store.calls
         self._agent_log = log
         self._people = self.store.questions
+        self._people.storing = self._storing_question
         self._stored, self._workflow, self._agent, self._lease = stored, workflow, agent, lease
         self._blocking = blocking
         self._oldest_read: int | None = None
@@ -140,7 +145,9 @@ class Execution:
         self._output = Output(writer, stored, self.abandon)
         parts = self._code, self.suspension, self.cancellation
         self.waits: Final[Waits] = Waits(self.run, stored, self.store, self._people, lease, *parts)
-        self.control: Final = WorkflowControl(stored, self.store, self._agent_log, self._output, *parts)
+        self._delays = Delays(stored, self._replay.notes, self.waits, self.suspension)
+        self._step_output = StepOutput(stored, self.store, self._agent_log, self._output)
+        self.control: Final = WorkflowControl(stored, self.store, self._step_output, self._delays, *parts)
         self._hold = Hold(self.run, stored, self._people, self.waits, *parts[1:], is_strict=self.is_strict)
         self._replay.control = self.control
         self._replay.divergence.decide, self._replay.divergence.is_busy = self._hold.decide, self._code.may_continue
@@ -231,9 +238,10 @@ class Execution:
         inner = Scope(self.run, name, caller)  # A later execution skips the calls in the effect.
 
         async def flushed(result: Any) -> Any:
-            result = await result if inspect.isawaitable(result) else result
+            with self.control.in_users_code(), Unfreezing():
+                result = await result if inspect.isawaitable(result) else result
             await self.suspension.check_not_held(inner)
-            await self._output.flush()  # Before the result is stored, since a kept step emits nothing again.
+            await self._step_output.flush(inner)
             return result
 
         async def make(_call: Call) -> JSON:
@@ -260,7 +268,7 @@ class Execution:
             stored.arguments, stored.result = whole.arguments, whole.result
         earlier = await self._agent_log.earlier(self.run.name) if stored.has_run_before else []
         self._agent_log.defer_begins(step.name for step in earlier)
-        self.control.attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
+        self._step_output.attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
         kept = [(step.ended_seq, step.name) for step in earlier if step.is_completed and NOTE not in step.name]
         self._last_kept = max(kept, default=(0, ""))[1]
         if earlier:
@@ -297,6 +305,11 @@ class Execution:
 
     async def _call_function(self, scope: Scope) -> object:
         arguments = await self.store.load(self._stored.arguments)
+        problem = self._workflow.unknown_arguments(arguments)
+        if problem and self._stored.cancel and not self._replay.stored.by_name:  # There is nothing to clean up.
+            self.cancellation.is_delivered = True
+            raise Cancelled
+        await self._delays.leave_to_newer_code(problem)
         await self.suspension.check_not_over()
         agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
         self.run.given_agent, self.run.effect_seed = agent, self._stored.token
@@ -313,7 +326,8 @@ class Execution:
             raise Suspended
         await self.suspension.check_not_held(scope)
         await self._hold.end_earlier()
-        return code.result()
+        with self.control.in_users_code(), Unfreezing():
+            return code.result()
 
     async def _failure(self, scope: Scope, error: BaseException) -> JSON:
         scope.failures.has_ended = True
@@ -342,6 +356,7 @@ class Execution:
 
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
         self.run.has_ended = True
+        await self.cancellation.wait_for_threads()  # The agent's next run must not overtake them.
         await self._output.flush()
         await self._calls.background.settle(self.agent[1])  # A cancelled step ends under the lease.
         await self.suspension.check_not_over()
@@ -378,6 +393,25 @@ class Execution:
         await self._calls.background.settle(self.agent[1])
         async with self.gate.write():
             await self._lease.ended_by(self.store.write(lambda stub: stub.SuspendRun, request))
+
+    @asynccontextmanager
+    async def _storing_question(self, question: Question) -> AsyncGenerator[None]:
+        """No lease guards the log of a question, so look before and after the write whether the run was taken away."""
+        if not await self._is_gone():
+            yield
+            if not await self._is_gone():
+                return
+            await self._people.withdraw(question.agent, question_id=question.id, run=self.run.name)
+        self._lease.lose()
+        raise StaleOwner(f"run {self.id!r} has ended or was deleted, so it asks no more questions")
+
+    async def _is_gone(self) -> bool:
+        try:
+            run = (await self.store.get(self.agent[1], self.id, is_brief=True)).run
+        except NotFound:
+            return True
+        has_ended = run.status in (workflow_pb2.RUN_STATUS_DONE, workflow_pb2.RUN_STATUS_CANCELLED)
+        return has_ended or run.number != self.number
 
     def _on_watcher_end(self, owner: asyncio.Task[object] | None, watcher: asyncio.Task[None]) -> None:
         """Give the run up after a stray cancel, or it would miss its deadline or the loss of its lease."""

@@ -299,7 +299,10 @@ class RunHandle(Generic[ResultT]):
         run = (await self._store.get(self._agent, self._id)).run
         if not STATUSES[run.status].has_ended:
             execution.check_other_agent(self._agent)
-            run = await execution.waits.waiting(replace(wait, run=run.number), self._ended) or run
+            ended = await execution.waits.waiting(replace(wait, run=run.number), self._ended)
+            run = ended or (await self._store.get(self._agent, self._id)).run
+        if await execution.waits.is_late(wait, run.ended_unix_ms):
+            raise TimeoutError(f"run {self._id!r} of agent {self._agent!r} has ended only after the timeout")
         return await self._outcome(run)
 
     async def _outcome(self, run: workflow_pb2.RunInfo) -> JSON:

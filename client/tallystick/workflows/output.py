@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
-from tallystick.errors import Invalid, QuotaExceeded, Reason, TallystickError
+import orjson
+
+from tallystick.errors import Denied, Invalid, QuotaExceeded, Reason, Refused, StaleOwner, TallystickError
+from tallystick.runs.large_results import find_payloads
 from tallystick.runs.log import DeferredBegin
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore
@@ -18,12 +23,20 @@ RUN_OUTPUT_BYTES: Final = 32 * 1024 * 1024
 """Maximum size of the output of a run. Each event counts `EVENT_OVERHEAD_BYTES` more than its JSON text has."""
 EVENT_OVERHEAD_BYTES: Final = 128
 """What each output event counts beside its value."""
+EVENT_DEPTH: Final = 100
+"""Maximum nesting of one value that a run emits."""
+EVENT_PAYLOADS: Final = 1000
+"""Maximum number of payloads that one emitted value refers to."""
+BATCH_EVENTS: Final = 10_000
+"""Maximum number of output events of one run in one request."""
 BATCHES: Final = 200
 """Maximum number of runs whose output is in one request."""
 
 _REQUEST_BYTES: Final = 512 * 1024
 _PAUSE_S: Final = 0.02
 """The pause between two requests, unless a step waits for its output to be stored."""
+
+logger = logging.getLogger(__name__)
 
 
 class Output:
@@ -37,7 +50,9 @@ class Output:
         self._writer = writer
         self._run = run
         self._on_lost = on_lost
-        self._events: deque[tuple[workflow_pb2.OutputEvent, DeferredBegin | None]] = deque()
+        self._events: deque[tuple[Sequence[workflow_pb2.OutputEvent], DeferredBegin | None]] = deque()
+        """The events of one item are stored atomically."""
+        self._refusals: dict[str, Refused] = {}
         self._beginning: asyncio.Task[None] | None = None
         self._inside_bytes = 0
         self._outside_bytes = 0
@@ -53,15 +68,37 @@ class Output:
         Args:
             begin: that of its step, which is stored first. A later execution then knows that it has output to withdraw.
         """
-        if len(event.value) > EVENT_BYTES:
-            raise Invalid(
-                f"the emitted value has {len(event.value)} bytes; the limit is {EVENT_BYTES}",
-                reason=Reason.TOO_LARGE,
-                metadata={"limit": str(EVENT_BYTES)},
-            )
+        _check(event.value)
+        if event.kind == workflow_pb2.OUTPUT_KIND_VALUE:
+            self.raise_if_refused(event.step)
         self._count(event)
-        self._events.append((event, begin))
+        self._events.append(([event], begin))
         self._writer.notice(self)
+
+    def move(self, values: Sequence[workflow_pb2.OutputEvent]) -> None:
+        """Withdraw all stored values of some steps, and add them again. They stay if one batch can't do both."""
+        kind, attempts = workflow_pb2.OUTPUT_KIND_RESET, {each.step: each.attempt for each in values}
+        events = [
+            *(workflow_pb2.OutputEvent(kind=kind, step=step, attempt=attempts[step]) for step in attempts),
+            *values,
+        ]
+        if 0 < len(events) <= BATCH_EVENTS and sum(each.ByteSize() for each in events) <= _REQUEST_BYTES:
+            with suppress(QuotaExceeded):
+                for event in events:
+                    self._count(event)
+                self._events.append((events, None))
+                self._writer.notice(self)
+
+    def raise_if_refused(self, step: str) -> None:
+        """Raise the error with which the node has refused output of a step, once."""
+        if (error := self._refusals.pop(step, None)) is not None:
+            raise error
+
+    def was_refused(self, batch: workflow_pb2.OutputBatch, error: Refused) -> None:
+        """Drop a batch that the node would refuse in every execution. The steps that have emitted it get the error."""
+        logger.warning("the store has refused output of run %s of agent %s: %s", self._run.id, self._run.agent, error)
+        self._refusals.update({event.step: error for event in batch.events if event.attempt})
+        self.sent(is_stored=True)
 
     async def flush(self) -> None:
         """Wait until the events so far are stored, or lost."""
@@ -81,10 +118,12 @@ class Output:
             agent=self._writer.store.ref(run.agent), number=run.number, epoch=run.epoch, batch=self._batches
         )
         while most_bytes > 0 and self._has_ready_event():
-            event, _ = self._events.popleft()
-            batch.events.append(event)
-            most_bytes -= event.ByteSize()
-        self._unstored = len(batch.events)
+            events, _ = self._events[0]
+            most_bytes -= sum(event.ByteSize() for event in events)
+            if batch.events and (most_bytes < 0 or len(batch.events) + len(events) > BATCH_EVENTS):
+                break
+            batch.events.extend(self._events.popleft()[0])
+            self._unstored += 1
         return batch
 
     def sent(self, *, is_stored: bool) -> None:
@@ -188,12 +227,41 @@ class OutputWriter:
             self._has_output.clear()
 
     async def _write(self) -> None:
-        if self._unanswered:
-            request = workflow_pb2.AddOutputRequest(batches=[batch for _, batch in self._unanswered])
+        count = len(self._unanswered)
+        while sent := self._unanswered[:count]:
+            request = workflow_pb2.AddOutputRequest(batches=[batch for _, batch in sent])
             try:
-                refused = set((await self.store.write(lambda stub: stub.AddOutput, request)).refused)
-            except TallystickError:
-                refused = set(range(len(request.batches)))
-            answered, self._unanswered = self._unanswered, []
-            for index, (output, _) in enumerate(answered):
-                output.sent(is_stored=index not in refused)
+                lost = set((await self.store.write(lambda stub: stub.AddOutput, request)).refused)
+            except TallystickError as error:
+                if isinstance(error, Refused) and count > 1:  # Send each alone, to find out whose batch it is.
+                    count = 1
+                    continue
+                if isinstance(error, Refused) and not isinstance(error, Denied | StaleOwner):
+                    output, batch = self._unanswered.pop(0)
+                    output.was_refused(batch, error)
+                    continue
+                lost = set(range(count))
+            del self._unanswered[:count]
+            for index, (output, _) in enumerate(sent):
+                output.sent(is_stored=index not in lost)
+
+
+def _check(text: bytes) -> None:
+    """Raise `Invalid` for a value that the nodes would refuse, while its `emit` can still get the error."""
+
+    def limit(count: int, most: int, unit: str, reason: Reason = Reason.TOO_LARGE) -> None:
+        if count > most:
+            message = f"the emitted value has {count} {unit}; the limit is {most}"
+            raise Invalid(message, reason=reason, metadata={"limit": str(most)})
+
+    limit(len(text), EVENT_BYTES, "bytes")
+    if text.count(b"[") + text.count(b"{") > EVENT_DEPTH:  # Few values have to be parsed.
+        value = orjson.loads(text)
+        limit(_depth(value), EVENT_DEPTH, "levels", Reason.TOO_DEEP)
+        limit(len(list(find_payloads(value))), EVENT_PAYLOADS, "payloads")
+
+
+def _depth(value: object) -> int:
+    if not isinstance(value, dict | list):
+        return 0
+    return 1 + max(map(_depth, value.values() if isinstance(value, dict) else value), default=0)

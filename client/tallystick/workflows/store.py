@@ -10,16 +10,17 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
-from tallystick._model.json import JSON, JSONLike, Key, check_text, dumps, key_text
+from tallystick._model.json import JSON, JSONLike, Key, check_text, dumps, key_text, to_time
 from tallystick._model.log import Consistency
 from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import without_shape
+from tallystick._model.step_names import prefix_of_delays
 from tallystick._rpc.calls import AnswerT, AttemptError, RequestT
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._rpc.retry import Retry
 from tallystick._rpc.watch import read_watch
 from tallystick._shared.calls import ClientCalls
-from tallystick.errors import Denied, Invalid, NotFound, Reason
+from tallystick.errors import Denied, Invalid, NotFound, Reason, Refused
 from tallystick.payloads.payloads import Payloads
 from tallystick.runs.identity import NOTE
 from tallystick.runs.large_results import LargeResults
@@ -170,7 +171,36 @@ class WorkflowStore:
         for held in () if is_paused else filter(is_hold, run.questions):
             with suppress(NotFound):  # The hold has just ended.
                 return replace(info, detail=str((await self.questions.get(run.agent, held)).value))
+        if info.status is RunStatus.WAITING and run.due_unix_ms > now_unix_ms and not (is_paused or run.has_no_delays):
+            with suppress(Refused):  # The caller may have no right to read steps.
+                return replace(info, detail=await self._why_delayed(run) or info.detail)
         return info
+
+    async def _why_delayed(self, run: workflow_pb2.RunInfo) -> str:
+        """Return the reason and the end of the delay that a run waits for, or "". `delays.py` writes these notes."""
+        steps = self.calls.client.agent(run.agent).steps.list(prefix=prefix_of_delays(run.token), results=True)
+        notes: dict[str, Any] = {step.name: step.result async for step in steps if isinstance(step.result, dict)}
+        replaced = {name for note in notes.values() for name in note.get("names", ())}
+        current = [note for name, note in notes.items() if name not in replaced and note.get("retries") == run.retries]
+        for note in current:
+            until_unix_ms = note.get("until_unix_ms", 0)
+            # A later pause may be that of a step which has been cancelled.
+            wakes_earlier = "failed" not in note or run.due_unix_ms == run.deadline_unix_ms
+            if until_unix_ms == run.due_unix_ms or (until_unix_ms > run.due_unix_ms and wakes_earlier):
+                return f"{note['why']} {to_time(until_unix_ms):%Y-%m-%d %H:%M:%S} UTC"
+        return ""
+
+    async def emitted(self, agent: str, run_id: str) -> list[workflow_pb2.OutputEvent]:
+        """Return the values that the output of a run has by now."""
+        request = workflow_pb2.FollowRunRequest(agent=self.ref(agent), id=run_id, wants_output=True)
+        events: list[workflow_pb2.OutputEvent] = []
+        async with aclosing(self.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)) as pages:
+            async for page in pages:
+                events += page.output
+                if not page.output or events[-1].seq >= page.run.outputs:
+                    break
+                request.after_seq = events[-1].seq
+        return [event for event in events if event.kind == workflow_pb2.OUTPUT_KIND_VALUE]
 
     async def warnings(self, run: workflow_pb2.RunInfo) -> tuple[str, ...]:
         """Return the different warnings that the replays of a run have stored."""

@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 from tallystick.errors import Reason, StaleOwner, TallystickError, Unavailable, Undecided
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.retry import is_ordinary
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.code import Code, suspended
@@ -238,7 +239,7 @@ class Suspension:
     def raise_if_lost(self, error: BaseException | None) -> None:
         """Do the same for one error."""
         is_own = isinstance(error, StaleOwner) and not self._lease.is_held
-        if is_own or isinstance(error, Unavailable | Undecided):
+        if is_own or (isinstance(error, Unavailable | Undecided) and not is_ordinary(error)):
             if not self.over.done():
                 run = self._stored
                 logger.warning("run %s of agent %s is left to be recovered: %s", run.id, run.agent, error)

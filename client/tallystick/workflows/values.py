@@ -17,7 +17,7 @@ UNSERVED_S: Final = 5.0
 
 
 class Cancelled(BaseException):
-    """Raised once in a blocking workflow that is cancelled, at its next call. Async code gets `asyncio.CancelledError`.
+    """Raised once in each thread of a cancelled workflow, at its next call. Async code gets `asyncio.CancelledError`.
 
     Steps that the code calls afterwards still run, so it can clean up in `finally`.
     """
@@ -154,8 +154,8 @@ class OutputEvent:
 
     Attributes:
         seq: its number. Pass it as `after` to continue behind it.
-        kind: "value" has something that the run emitted. "reset" means that `step` is attempted again, so its earlier
-            values no longer count. "end" is the last event, and its value is the status of the run.
+        kind: "value" has something that the run emitted. "reset" means that the earlier values of `step` no longer
+            count, as after a failed attempt. "end" is the last event, and its value is the status of the run.
         step, attempt: the step that emitted it, and the number of the attempt; "" and 0 outside a step.
     """
 

@@ -73,6 +73,11 @@ class Waits:
         while unix_ms != _OVER and (left_ms := unix_ms - await self.now_unix_ms()) > 0:  # noqa: ASYNC110 - a timer
             await asyncio.sleep(min(left_ms / 1000, _LONGEST_NAP_S))
 
+    async def is_late(self, wait: Wait, unix_ms: int) -> bool:
+        """Return whether something that was stored at this time has missed the deadline of a wait."""
+        # The node that has stored it may have had a wrong clock, which must end no wait early.
+        return 0 < (until_unix_ms := wait.until_unix_ms or 0) < unix_ms and until_unix_ms < await self.now_unix_ms()
+
     async def recorded(
         self, label: str, identity: JSON, timeout_s: float | None, look: Callable[[Wait], Awaitable[JSON]]
     ) -> JSON:
@@ -153,6 +158,12 @@ class Waits:
         if suspends := call.is_poll and not call.caller.scope.inside and not self._code.may_catch_error():
             timeout_s = None
         wait = replace(await self._wait_of(call, timeout_s), question=question.id)
+        answer = await self._answer(wait, question, timeout_s, suspends=suspends)
+        if wait.until_unix_ms and await self.is_late(wait, await self._people.answered_unix_ms(question)):
+            raise unanswered(question.id)
+        return answer
+
+    async def _answer(self, wait: Wait, question: Question, timeout_s: float | None, *, suspends: bool) -> JSON:
         notes, key = self._replay.notes, digest_of([question.id, self._stored.retries])
         if notes.get(ASKED, key) is None:  # Otherwise a question that is missing has been withdrawn.
             if self._run.asking.has_own_ids:
@@ -191,7 +202,7 @@ class Waits:
         wait = await self._wait_of(call, timeout_s)
         ref, store = self._store.ref(self._stored.agent), self._store
         request = workflow_pb2.TakeMessageRequest(
-            agent=ref, epoch=self._stored.epoch, step=call.name, actor=store.actor
+            agent=ref, epoch=self._stored.epoch, step=call.name, actor=store.actor, until_unix_ms=wait.until_unix_ms
         )
 
         async def has_message() -> bool:
@@ -203,13 +214,16 @@ class Waits:
                     pass
             return True
 
-        while not (
-            text := (await self._lease.send(request, lambda: store.write(lambda stub: stub.TakeMessage, request))).value
-        ):
-            if wait.until_unix_ms == _OVER or not await self.waiting(replace(wait, wants_message=True), has_message):
+        is_over = wait.until_unix_ms == _OVER
+        while True:
+            taken = await self._lease.send(request, lambda: store.write(lambda stub: stub.TakeMessage, request))
+            if taken.value:
+                self._replay.was_stored(call)
+                return await store.values.restored(taken.value)
+            if is_over or taken.is_late:
                 return await self._replay.keep(call, None)
-        self._replay.was_stored(call)
-        return await store.values.restored(text)
+            # The timer may be faster than the news of a message that came in time, so one more look follows it.
+            is_over = not await self.waiting(replace(wait, wants_message=True), has_message)
 
 
 def unanswered(question_id: str) -> TimeoutError:

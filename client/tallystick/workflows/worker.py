@@ -286,7 +286,7 @@ class Worker:
 
     async def _execute(self, execution: Execution, lease: ClaimedLease, pauses: PauseGrants) -> None:
         try:
-            async with pauses.granting(execution.gate, is_claimed=True):
+            async with pauses.granting(execution.gate, is_claimed=execution.is_free_of_pause):
                 await execution.execute()
         except TallystickError as error:
             logger.warning("run %s of agent %s is left to be recovered: %s", execution.id, execution.agent[1], error)

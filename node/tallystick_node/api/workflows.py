@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
+from tallystick._model.owned_names import pause_request
+from tallystick._model.step_names import prefix_of_delays
 from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner, Unavailable
 from tallystick.v1 import common_pb2, workflow_pb2_grpc
 from tallystick.v1 import workflow_pb2 as pb
@@ -308,6 +310,8 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             message = self._read(lambda: self._rows.taken_by(target, step) or self._rows.first_message(target))
             if message is None or message.taker:
                 return pb.TakeMessageResponse(header=self._headers.make(), value=message.value if message else b"")
+            if self._log.knows_time and 0 < request.until_unix_ms < min(message.sent_unix_ms, self._log.unix_ms()):
+                return pb.TakeMessageResponse(header=self._headers.make(), is_late=True)
             begun = step_begun_mutation(step, attempts + 1, b"", "")
             ended = completed_mutation(step, attempts + 1, message.value, "")
             actor = calls.actor(context, request.actor)
@@ -414,6 +418,9 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         infos, left_bytes = [], _REPLY_BYTES
         for run in claimed:
             infos.append(self._info(run, tuple(Text) if left_bytes > 0 else ()))
+            asked = Target(run.namespace, pause_request(run.agent, run.target.branch))
+            pause = self._read(partial(self._reads.leases.lease, asked))
+            infos[-1].is_free_of_pause = pause is None or not pause.is_held
             left_bytes -= infos[-1].ByteSize()
         return infos
 
@@ -434,6 +441,10 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         if run.status is RunStatus.QUEUED and not run.ready_unix_ms:
             first = [each for each in rows.unended(run.target, 1) if each.number != run.number]
             info.behind = first[0].id if first and info.due_unix_ms <= self._log.unix_ms() else ""
+        if run.status is RunStatus.WAITING and run.due_unix_ms:
+            prefix = prefix_of_delays(run.token)
+            following = self._reads.steps.steps(run.target, prefix, 1, with_ends=False).items
+            info.has_no_delays = not any(step.name.startswith(prefix) for step, _ in following)
         for kind, name in rows.waits(run.number)[:_AWAITED_SHOWN] if run.status is RunStatus.WAITING else ():
             if kind is WaitKind.MESSAGE:
                 info.wants_message = True

@@ -201,10 +201,33 @@ def _on_signals(stop: Callable[[], None]) -> None:
         is_first = False
         loop.call_soon_threadsafe(stop)
 
+    _restore_signals_in_forks()
     for number in _SIGNALS:
         with suppress(NotImplementedError):  # On Windows the loop wakes up by itself.
             loop.add_signal_handler(number, lambda: None)  # This wakes the loop if another thread gets the signal.
         signal.signal(number, handle)
+
+
+def _restore_signals_in_forks() -> None:
+    """Give forked children the present handlers. With those of the worker, they would ignore `terminate()`."""
+    if sys.platform == "win32":
+        return
+    handlers, forking = {number: signal.getsignal(number) for number in _SIGNALS}, threading.local()
+    handlers[signal.SIGINT] = signal.default_int_handler  # The present one is that of `asyncio.run`.
+
+    def block() -> None:  # A signal may come before the child has its handlers.
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    def restore() -> None:
+        while handlers:  # The child's own children keep what it has set.
+            signal.set_wakeup_fd(-1)
+            signal.signal(*handlers.popitem())
+        unblock()
+
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=restore)
 
 
 def _say_started(connection: Connection, worker: _Started) -> None:

@@ -1,0 +1,93 @@
+"""Gives each event of the output its step and attempt, and withdraws the text that no longer counts."""
+
+from __future__ import annotations
+
+from typing import Final
+from weakref import WeakKeyDictionary, WeakSet
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.log import AgentLog
+from tallystick.runs.replay import Call
+from tallystick.runs.scope import Scope
+from tallystick.v1.workflow_pb2 import OUTPUT_KIND_RESET, OUTPUT_KIND_VALUE, OutputEvent, OutputKind, RunInfo
+from tallystick.workflows.output import Output
+from tallystick.workflows.store import WorkflowStore
+from tallystick.workflows.values import steps_name
+
+_LABEL_BYTES: Final = 200
+
+
+class StepOutput:
+    """The output of the steps of one execution.
+
+    Attributes:
+        attempts: the number of the newest attempt at each step, which its output carries.
+    """
+
+    def __init__(self, stored: RunInfo, store: WorkflowStore, log: AgentLog, output: Output) -> None:
+        self.attempts: dict[str, int] = {}
+        self._stored, self._store, self._log, self._output = stored, store, log, output
+        self._prefix = f"{steps_name(stored.token)}:"
+        self._completed: set[str] = set()
+        self._steps_with_text: set[str] = set()
+        self._attempts_with_text: WeakSet[Scope] = WeakSet()
+        self._earlier: WeakKeyDictionary[Scope, list[OutputEvent]] = WeakKeyDictionary()
+
+    def add(self, scope: Scope, kind: OutputKind.ValueType, text: bytes) -> None:
+        """Add an event. Any thread may call this."""
+        if scope.inside and not scope.attempt:  # It is the effect of `agent.step`.
+            self.begin_attempt(scope, int(self._stored.has_run_before))
+        if not scope.inside:  # The node knows it by this name if an earlier execution has emitted it.
+            digest = digest_of([kind, text.decode()])
+            step = f"{digest}:{scope.counts.next(digest)}"
+        elif scope.attempt == self.attempts[scope.inside]:
+            step = self._label(scope.inside)
+        else:
+            return  # A thread or task has outlived its attempt.
+        event = OutputEvent(kind=kind, step=step, attempt=scope.attempt, value=text)
+        self._output.add(event, self._log.deferred_begin(scope.inside))
+        if scope.inside and kind == OUTPUT_KIND_VALUE:
+            self._steps_with_text.add(scope.inside)
+            self._attempts_with_text.update(scope.chain[1:])
+
+    def begin_attempt(self, scope: Scope, assumed: int) -> None:
+        """Number the attempt at a step, after `assumed` others if none is known, and withdraw the output of those."""
+        earlier = self.attempts.get(scope.inside, assumed)
+        scope.attempt = self.attempts[scope.inside] = earlier + 1
+        if earlier:
+            self._reset(scope.inside)
+
+    async def flush(self, scope: Scope) -> None:
+        """Store the output of a step before its result, since a kept step emits nothing again."""
+        await self._output.flush()
+        self._output.raise_if_refused(self._label(scope.inside))
+        self._completed.add(scope.inside)
+
+    async def withdraw(self, call: Call) -> None:
+        """Withdraw the text of a step that has failed for good, before its failure is stored."""
+        if call.name in self._steps_with_text:
+            self._reset(call.name)
+            await self._output.flush()
+
+    async def keep_order(self, call: Call) -> None:
+        """Move the text of a kept inner step behind what the new attempt at an outer step has emitted so far."""
+        scope, is_kept = call.caller.scope, call.has_outcome or call.name in self._completed
+        if not is_kept or not any(each.attempt > 1 and each in self._attempts_with_text for each in scope.chain):
+            return
+        with scope.order.looking():
+            if scope not in self._earlier:
+                await self._output.flush()
+                self._earlier[scope] = await self._store.emitted(self._stored.agent, self._stored.id)
+            events = self._earlier[scope]
+            inner = await scope.run.replay.stored.inside(call.name, {self._prefix + each.step for each in events})
+        steps = set(map(self._label, [call.name, *inner]))
+        self._output.move([event for event in events if event.step in steps])
+
+    def _reset(self, name: str) -> None:
+        self._steps_with_text.discard(name)
+        self._output.add(OutputEvent(kind=OUTPUT_KIND_RESET, step=self._label(name), attempt=self.attempts[name]))
+
+    def _label(self, name: str) -> str:
+        """Return the name of a step as its events have it. The nodes take only short and printable ones."""
+        label = name.removeprefix(self._prefix)
+        return label if len(label.encode()) <= _LABEL_BYTES and label.isprintable() else digest_of(label)

@@ -1,0 +1,159 @@
+"""A cancel reaches every thread of a run, and nothing overtakes a step that still works on one."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import socket
+import subprocess
+import sys
+import time
+from concurrent import futures
+from pathlib import Path
+
+import pytest
+
+import tallystick
+import tallystick.sync
+from tallystick.workflows import execution
+from tests.wait import WITHIN_S, until_sync
+
+pytestmark = pytest.mark.slow
+
+effects: list[object] = []
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    path = tmp_path_factory.mktemp("threads") / "store"
+    with tallystick.sync.connect(path, timeout_s=60) as keeping_the_node:
+        keeping_the_node.agent("any").get_state()
+        yield path
+
+
+@pytest.fixture
+def client(folder, monkeypatch):
+    monkeypatch.setattr(execution, "WAITING_S", 0.05)
+    effects.clear()
+    with tallystick.sync.connect(folder, timeout_s=60) as connected:
+        yield connected
+
+
+@tallystick.step
+def outlast_cancel(number):
+    effects.append("begun")
+    until_sync(lambda: execution.current_execution() is None or execution.current_execution().cancellation.is_wanted)
+    time.sleep(0.2 + 0.3 * number)  # Cleanup that didn't wait would come first.
+    effects.append("sent")
+
+
+@tallystick.step
+def tidy_up(what):
+    effects.append(what)
+
+
+@tallystick.workflow
+def pooled_mailing(agent, how):
+    pool = agent.executor(2)
+    try:
+        sending = [pool.submit(outlast_cancel, number) for number in range(6)]
+        if how == "block":
+            with pool:
+                pass
+        elif how == "result":
+            sending[-1].result()
+        else:
+            agent.receive()
+    except tallystick.Cancelled:
+        with agent.executor() as cleaning:
+            cleaning.submit(tidy_up, "undone").result()
+        agent.sleep(0.5)
+        tidy_up("replayed")
+        raise
+    finally:
+        pool.shutdown()
+
+
+@pytest.mark.parametrize("how", ["block", "result", "wait"])
+def test_a_cancel_reaches_every_task_of_a_pool(client, how):
+    with client.worker(pooled_mailing):
+        run = client.agent(f"pool/{how}").start(pooled_mailing, how)
+        until_sync(lambda: len(effects) == 2)
+        run.cancel()
+        with pytest.raises(tallystick.RunCancelled):
+            run.result(timeout_s=WITHIN_S)
+    assert effects == ["begun", "begun", "sent", "sent", "undone", "replayed"]
+
+
+@tallystick.workflow
+async def threaded_booking(agent, cleans_up):
+    try:
+        await asyncio.to_thread(lambda: [outlast_cancel(number) for number in range(3)])
+    except asyncio.CancelledError:
+        if cleans_up:
+            await asyncio.to_thread(tidy_up, "undone")
+            await agent.sleep(0.5)
+        raise
+
+
+@pytest.mark.parametrize("cleans_up", [False, True])
+async def test_the_cleanup_and_the_end_wait_for_a_step_on_a_thread(client, folder, cleans_up):
+    async with tallystick.connect(folder, timeout_s=60) as own, own.worker(threaded_booking):
+        run = await own.agent(f"booking/{cleans_up}").start(threaded_booking, cleans_up)
+        await asyncio.to_thread(until_sync, lambda: effects)
+        await run.cancel()
+        with pytest.raises(tallystick.RunCancelled):
+            await run.result(timeout_s=WITHIN_S)
+        assert effects == ["begun", "sent"] + ["undone"] * cleans_up
+
+
+@tallystick.step(attempts=2, backoff=0)
+def unlucky_download(port):
+    effects.append("attempt")
+    if not port:
+        raise futures.CancelledError
+    with tallystick.sync.connect(f"127.0.0.1:{port}", timeout_s=0.2) as second_store:
+        second_store.agent("a").get_state()
+
+
+@tallystick.workflow
+def download_or_fallback(agent, port):
+    try:
+        unlucky_download(port)
+    except (futures.CancelledError, tallystick.Unavailable):
+        agent.sleep(0.3)
+    return "fallback"
+
+
+@pytest.mark.parametrize("has_second_store", [False, True])
+def test_a_cancelled_future_and_a_second_store_are_ordinary_errors(client, has_second_store):
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.1", 0))
+        port = silent.getsockname()[1] if has_second_store else 0
+        assert client.agent("download").run(download_or_fallback, port) == "fallback"
+    assert effects == ["attempt"] * 2
+
+
+_FORKING = """
+import multiprocessing, time
+import tallystick
+
+@tallystick.workflow
+def forking(agent):
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(20,))
+    child.start()
+    child.terminate()
+    child.join()
+    return child.exitcode
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it forks")
+def test_a_forked_child_of_a_worker_can_be_terminated(client, folder, tmp_path):
+    (tmp_path / "forking.py").write_text(_FORKING)
+    command = [Path(sys.executable).with_name("tallystick"), "work", "forking.py", "-e", folder]
+    with subprocess.Popen(command, cwd=tmp_path) as worker:
+        try:
+            assert client.agent("forking").start("forking").result(timeout_s=WITHIN_S) == -signal.SIGTERM
+        finally:
+            worker.kill()
