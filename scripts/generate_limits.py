@@ -68,7 +68,8 @@ PUBLIC: Final[dict[str, dict[str, str]]] = {
     },
     "Workflows": {
         _CORE: """QUEUED_RUNS INBOX_MESSAGES SCHEDULES WORKFLOWS RUN_VALUE_BYTES RUN_LABEL_BYTES CRON_BYTES USAGE_NAMES
-            USAGE_ANCESTORS""",
+            USAGE_ANCESTORS USAGE_FIRST_ANCESTORS USAGE_OPEN_ANCESTORS RUN_RESERVED_MS SUSPECT_WAIT_MS
+            SUSPECT_ALONE_MS""",
     },
     "Workflows in the client": {
         "tallystick.workflows.control": "RUN_CALLS",

@@ -75,6 +75,8 @@ MEANINGS: Final = {
     "peer_unreachable": "No connection to `peer_id` (`why`); logged once, not at each attempt",
     "question_set_aside": "A `request` for the context `guid` crashed the document worker and is refused for a minute",
     "retention_stopped": "A retention run ended early (`why`): for example, the leader changed",
+    "run_lost_worker": "The run `run` of `agent` has lost `worker` (`why`). Another worker continues it, unless it has "
+    "lost more than its `max_recoveries`",
     "runs_not_removed": "Ended runs could not be removed (`why`); retried after 30 s",
     "schedule_unreadable": "This node cannot compute the next time of a schedule (`why`), for example because it lacks "
     "the time zone. The schedule fires again in an hour",

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.cancellation import Cancellation
+from tallystick.workflows.execution import Execution
 from tallystick.workflows.output import Output
 from tallystick.workflows.waits import Waits
 from tallystick_node.core import leases
 from tallystick_node.core.types import Target
-from tallystick_node.core.workflows import runs
+from tallystick_node.core.workflows import runs, suspects
 from tallystick_node.core.workflows.records import RunStatus, WaitKind
 from tallystick_node.storage.state import workflows as stored
 from tests.mutants.guard import Guard, replaced, run_plan
@@ -94,6 +95,9 @@ GUARDS = (
         ("workflow writers",),
         seeds=(2,),
     ),
+    Guard("workflow-descendants", replaced(_Rows, "linked_descendants", lambda *_: ()), _run, ("workflow progress",)),
+    Guard("workflow-suspects", replaced(suspects, "_is_suspect", lambda _: False), _run, ("workflow blame",)),
+    Guard("workflow-orderly-stop", replaced(Execution, "stop", Execution.abandon), _run, ("workflow blame",)),
     Guard("workflow-message-keys", replaced(_Rows, "save_message", _forget_key), _run, ("workflow messages",)),
     Guard("workflow-wake-up", replaced(runs, "wake", _wake_not_for_messages), _run, ("workflow progress",)),
     Guard("workflow-lost-timer", replaced(_Rows, "save_run", _save_without_timer), _run, ("workflow progress",)),

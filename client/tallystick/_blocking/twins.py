@@ -3525,20 +3525,27 @@ class SyncRunHandle(Generic[ResultT]):
         """Return all that the store knows of the run: its times, what it waits for, its usage, result and error."""
         return self._portal.run(self._inner.info())
 
-    def cancel(self, *, force: bool = False) -> None:
+    def cancel(self, *, force: bool = False, descendants: bool = False) -> None:
         """Cancel the run and its children, without waiting for their ends. A run that has ended stays as it is.
 
         A queued run ends at once. Otherwise its code gets `asyncio.CancelledError`, or `tallystick.Cancelled` if it is
-        blocking, and the steps that it calls afterwards still run.
+        blocking, and the steps that it calls afterwards still run. The cancel also reaches the runs behind a child
+        that has ended, unless they are planned for a later time.
 
         Args:
             force: end the runs at once, without their workers. Nothing is cleaned up.
+            descendants: cancel all open descendants, including planned ones, even if this run has ended. This stops a
+                loop in which each run starts its successor.
+
+        Raises:
+            Unavailable: `BEHIND`, `descendants` is set and not all nodes are upgraded.
         """
-        self._portal.run(self._inner.cancel(force=force))
+        self._portal.run(self._inner.cancel(force=force, descendants=descendants))
 
     def retry(self) -> None:
         """Queue a failed run again. It keeps its results, and forgets only the error that ended it.
 
+        If that was the error of a child, the worker that continues the run retries the child too.
         Steps that the run has undone still count as done, so this logs a warning if an effect followed that error.
 
         Raises:

@@ -45,6 +45,8 @@ class WorkflowAgent(Agent):
         async def first_read(_key: str) -> JSON:
             nonlocal snapshot
             snapshot = await Agent.read(self, **options)
+            if any(point is not None and point is not False for point in points.values()):
+                await execution.keep_state(snapshot.seq)
             return snapshot.seq
 
         if options.get("paths") is not None and not isinstance(options["paths"], str):

@@ -168,6 +168,8 @@ class RunInfo(_message.Message):
     IS_FREE_OF_PAUSE_FIELD_NUMBER: _builtins.int
     ARGUMENTS_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
+    BEHIND_WORKFLOW_FIELD_NUMBER: _builtins.int
+    BEHIND_READY_UNIX_MS_FIELD_NUMBER: _builtins.int
     agent: _builtins.str
     id: _builtins.str
     number: _builtins.int
@@ -216,6 +218,9 @@ class RunInfo(_message.Message):
     """
     result: _builtins.bytes
     """the result, or the error of a run that has failed"""
+    behind_workflow: _builtins.str
+    """The workflow and the `ready_unix_ms` of the run that `behind` names."""
+    behind_ready_unix_ms: _builtins.int
     @_builtins.property
     def parent(self) -> Global___RunName: ...
     @_builtins.property
@@ -257,10 +262,12 @@ class RunInfo(_message.Message):
         is_free_of_pause: _builtins.bool = ...,
         arguments: _builtins.bytes = ...,
         result: _builtins.bytes = ...,
+        behind_workflow: _builtins.str = ...,
+        behind_ready_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "cancel", b"cancel", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "token", b"token", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "cancel", b"cancel", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "token", b"token", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -312,14 +319,23 @@ class RunResponse(_message.Message):
     REPLAYED_FIELD_NUMBER: _builtins.int
     HAS_LATER_WRITES_FIELD_NUMBER: _builtins.int
     IS_TIME_UNKNOWN_FIELD_NUMBER: _builtins.int
+    AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    HAS_CALLER_FIELD_NUMBER: _builtins.int
+    CAN_CANCEL_DESCENDANTS_FIELD_NUMBER: _builtins.int
     now_unix_ms: _builtins.int
     is_paused: _builtins.bool
     """the store was restored, and its runs have not been resumed"""
     replayed: _builtins.bool
     has_later_writes: _builtins.bool
-    """of RetryRun: the agent's log has grown since the run failed"""
+    """of RetryRun and StartRun: the agent's log has grown since the run failed"""
     is_time_unknown: _builtins.bool
     """the clocks disagree: `now_unix_ms` is that of one node, so no timer may use it"""
+    at_unix_ms: _builtins.int
+    """of a replayed StartRun: the time for which the run was planned, if that is known"""
+    has_caller: _builtins.bool
+    """of a replayed StartRun: another caller is connected that executes only this run"""
+    can_cancel_descendants: _builtins.bool
+    """all nodes know `CancelRunRequest.descendants`"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -334,10 +350,13 @@ class RunResponse(_message.Message):
         replayed: _builtins.bool = ...,
         has_later_writes: _builtins.bool = ...,
         is_time_unknown: _builtins.bool = ...,
+        at_unix_ms: _builtins.int = ...,
+        has_caller: _builtins.bool = ...,
+        can_cancel_descendants: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_later_writes", b"has_later_writes", "header", b"header", "is_paused", b"is_paused", "is_time_unknown", b"is_time_unknown", "now_unix_ms", b"now_unix_ms", "replayed", b"replayed", "run", b"run"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "can_cancel_descendants", b"can_cancel_descendants", "has_caller", b"has_caller", "has_later_writes", b"has_later_writes", "header", b"header", "is_paused", b"is_paused", "is_time_unknown", b"is_time_unknown", "now_unix_ms", b"now_unix_ms", "replayed", b"replayed", "run", b"run"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -360,6 +379,7 @@ class StartRunRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     INHERITS_CANCEL_FIELD_NUMBER: _builtins.int
     DETAILED_ARGUMENTS_FIELD_NUMBER: _builtins.int
+    RESERVES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -376,6 +396,8 @@ class StartRunRequest(_message.Message):
     """The code of the parent has not got a cancel yet. So a cancel that is stored for the parent reaches this run too."""
     detailed_arguments: _builtins.bytes
     """`arguments` with further keys, which don't identify the run. It is stored in their place once all nodes know it."""
+    reserves: _builtins.bool
+    """The caller executes the run itself. Whenever the run is ready, workers leave it alone for ten seconds."""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -396,10 +418,11 @@ class StartRunRequest(_message.Message):
         actor: _builtins.str = ...,
         inherits_cancel: _builtins.bool = ...,
         detailed_arguments: _builtins.bytes = ...,
+        reserves: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "delay_ms", b"delay_ms", "detailed_arguments", b"detailed_arguments", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "delay_ms", b"delay_ms", "detailed_arguments", b"detailed_arguments", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "reserves", b"reserves", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -579,10 +602,13 @@ class CancelRunRequest(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     IS_FORCED_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    DESCENDANTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     is_forced: _builtins.bool
     """end the run at once, without its worker"""
     actor: _builtins.str
+    descendants: _builtins.bool
+    """reach all open descendants, also planned ones and those of a run that has ended"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     def __init__(
@@ -592,10 +618,11 @@ class CancelRunRequest(_message.Message):
         id: _builtins.str = ...,
         is_forced: _builtins.bool = ...,
         actor: _builtins.str = ...,
+        descendants: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "id", b"id", "is_forced", b"is_forced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "descendants", b"descendants", "id", b"id", "is_forced", b"is_forced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -923,12 +950,15 @@ class Work(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     AGENT_FIELD_NUMBER: _builtins.int
     HOLDER_FIELD_NUMBER: _builtins.int
+    RUN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     agent: _builtins.str
     """a full name, in place of `prefix`"""
     holder: _builtins.str
     """unique to the worker; the holder of its leases"""
+    run: _builtins.int
+    """the number of the only run to execute, or 0"""
     @_builtins.property
     def workflows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -939,10 +969,11 @@ class Work(_message.Message):
         prefix: _builtins.str = ...,
         agent: _builtins.str = ...,
         holder: _builtins.str = ...,
+        run: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "holder", b"holder", "namespace", b"namespace", "prefix", b"prefix", "workflows", b"workflows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "holder", b"holder", "namespace", b"namespace", "prefix", b"prefix", "run", b"run", "workflows", b"workflows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1085,10 +1116,13 @@ class OutputBatch(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     BATCH_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
+    READ_SEQ_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     batch: _builtins.int
     """1, 2, ... within the epoch; identifies a retry"""
+    read_seq: _builtins.int
+    """a state that the run has read, plus 1; retention keeps it while the run is open"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -1101,10 +1135,11 @@ class OutputBatch(_message.Message):
         epoch: _builtins.int = ...,
         batch: _builtins.int = ...,
         events: _abc.Iterable[Global___OutputEvent] | None = ...,
+        read_seq: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "batch", b"batch", "epoch", b"epoch", "events", b"events", "number", b"number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "batch", b"batch", "epoch", b"epoch", "events", b"events", "number", b"number", "read_seq", b"read_seq"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

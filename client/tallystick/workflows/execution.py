@@ -23,6 +23,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, NotFound, Reason, Refused, StaleOwner, TallystickError
+from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClaimedLease
 from tallystick.leases.watchdog import WORKFLOW
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking
@@ -43,6 +44,7 @@ from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
 from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.delays import Delays
+from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.hold import Hold
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.saves import Saves
@@ -54,7 +56,6 @@ from tallystick.workflows.waits import Waits
 
 if TYPE_CHECKING:
     from tallystick._util.caller_thread import Submit
-    from tallystick.leases.lease import ClaimedLease
     from tallystick.runs.agent_step import Effect
     from tallystick.workflows.decorator import Workflow
 
@@ -122,7 +123,9 @@ class Execution:
         self.gate: Final = PauseGate()
         self.is_strict: Final = is_strict or workflow.strict
         self.is_free_of_pause: Final = stored.is_free_of_pause
+        self.children: Final = FailedChildren(self.store, stored)
         self.is_end_stored = False
+        self._was_stopped = False
         self._calls: ClientCalls = self.store.calls
         self._agent_log = log
         self._people = self.store.questions
@@ -200,7 +203,30 @@ class Execution:
         """Stop the code. The run is recovered once its lease has ended."""
         self.suspension.abandon()
 
+    def stop(self) -> None:
+        """Interrupt the code, because its worker stops in the orderly way."""
+        self._was_stopped = not self.suspension.over.done()
+        self.abandon()
+
+    async def give_back(self) -> None:
+        """Let another worker continue at once. After `stop`, that doesn't count as a lost worker."""
+        if self._was_stopped and not self._calls.closed:
+            store, epoch = self.store, self._stored.epoch
+            request = workflow_pb2.SuspendRunRequest(
+                agent=store.ref(self.agent[1]), number=self.number, epoch=epoch, wake_unix_ms=1, actor=store.actor
+            )
+            with suppress(TallystickError, TimeoutError):
+                await asyncio.wait_for(store.write(lambda stub: stub.SuspendRun, request), RELEASE_TIMEOUT_S)
+        else:
+            await self._lease.give_back()
+
     # For the calls of the code
+
+    async def keep_state(self, seq: int) -> None:
+        """Keep retention from removing a state that may be older than the run, since each replay reads it again."""
+        request, ref = workflow_pb2.AddOutputRequest(), self.store.ref(self.agent[1])
+        request.batches.add(agent=ref, number=self.number, epoch=self._stored.epoch, read_seq=seq + 1)
+        await self.store.write(lambda stub: stub.AddOutput, request)
 
     @property
     def scheduled(self) -> datetime | None:
@@ -278,6 +304,7 @@ class Execution:
         if stored.result:  # The run has failed with this, and is retried.
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
             await self._forget(failure.get("forget", ()))
+            await self.children.retry(failure.get("children", ()))
 
     async def _forget(self, names: Collection[str]) -> None:
         await self._replay.notes.forget(self._replay.notes.named(names))
@@ -333,8 +360,10 @@ class Execution:
         scope.failures.has_ended = True
         if cleanup := scope.failures.cleanup_while_waiting(error):
             cleaned_up_while_waiting(cleanup)
-        ending = [note for failure in scope.failures.that_ended(error) for note in failure.notes]
+        failures = scope.failures.that_ended(error)
+        ending = [note for failure in failures for note in failure.notes]
         forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)
+        children = [] if isinstance(error, GiveUp) else await self.children.that_ended(failures)
         await self._replay.notes.write()
         raised, frames = error, traceback.extract_tb(error.__traceback__)
         if isinstance(error, GiveUp):
@@ -351,6 +380,7 @@ class Execution:
             "error": stored_error(error),
             "forget": list(forget),
             **({"cleanup": effect} if effect else {}),
+            **({"children": children} if children else {}),
             "traceback": "".join(traceback.format_list(own)),
         }
 
@@ -421,6 +451,9 @@ class Execution:
 
     async def _watch_lease(self) -> None:
         if await self._lease.wait_lost() and self.suspension.suspending is None:
+            if not (self.suspension.over.done() or self.run.has_ended or self._calls.closed):
+                text = "run %s of agent %s has lost its lease, which was ended by force or not renewed in time"
+                logger.warning(text, self.id, self.agent[1])
             self.abandon()
 
     async def _watch_deadline(self) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import logging
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
@@ -15,7 +14,7 @@ from tallystick._model.json import JSON, check_text
 from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import without_shape
 from tallystick._util.must_await import must_await
-from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, TallystickError
+from tallystick.errors import Compacted, Conflict, Invalid, Reason, TallystickError, Unavailable
 from tallystick.runs.json_conversion import Types, log_message_loss
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
@@ -43,8 +42,6 @@ from tallystick.workflows.values import (
 )
 
 ResultT = TypeVar("ResultT")
-
-logger = logging.getLogger(__name__)
 
 
 class RunHandle(Generic[ResultT]):
@@ -99,7 +96,8 @@ class RunHandle(Generic[ResultT]):
         if execution is not None and execution.store.is_same(self._store):
             own = RunHandle[JSON](execution.store, self._agent, self._id)  # This client may be on another event loop.
             look = functools.partial(own._awaited, execution)
-            return await execution.waits.recorded("run.result", identity, timeout_s, look)
+            with execution.children.awaiting(self._agent, self._id):
+                return await execution.waits.recorded("run.result", identity, timeout_s, look)
         return await recorded("run.result", identity, lambda _: self._waited(timeout_s))
 
     @must_await
@@ -122,28 +120,38 @@ class RunHandle(Generic[ResultT]):
             return replace(info, error=f"{type(error).__name__}: {error}")
         return replace(info, result=await self._store.load(run.result)) if info.status is RunStatus.DONE else info
 
-    async def cancel(self, *, force: bool = False) -> None:
+    async def cancel(self, *, force: bool = False, descendants: bool = False) -> None:
         """Cancel the run and its children, without waiting for their ends. A run that has ended stays as it is.
 
         A queued run ends at once. Otherwise its code gets `asyncio.CancelledError`, or `tallystick.Cancelled` if it is
-        blocking, and the steps that it calls afterwards still run.
+        blocking, and the steps that it calls afterwards still run. The cancel also reaches the runs behind a child
+        that has ended, unless they are planned for a later time.
 
         Args:
             force: end the runs at once, without their workers. Nothing is cleaned up.
+            descendants: cancel all open descendants, including planned ones, even if this run has ended. This stops a
+                loop in which each run starts its successor.
+
+        Raises:
+            Unavailable: `BEHIND`, `descendants` is set and not all nodes are upgraded.
         """
         store = self._store
         request = workflow_pb2.CancelRunRequest(
-            agent=store.ref(self._agent), id=self._id, is_forced=force, actor=store.actor
+            agent=store.ref(self._agent), id=self._id, is_forced=force, actor=store.actor, descendants=descendants
         )
 
         async def write(_key: str) -> None:
+            if descendants and not (await store.get(self._agent, self._id, is_brief=True)).can_cancel_descendants:
+                text = "cancelling all descendants works only once all nodes are upgraded to the version of this client"
+                raise Unavailable(text, reason=Reason.BEHIND)
             await store.write(lambda stub: stub.CancelRun, request)
 
-        await recorded("run.cancel", [self._agent, self._id, force], write)
+        await recorded("run.cancel", [self._agent, self._id, force, *(["descendants"] if descendants else [])], write)
 
     async def retry(self) -> None:
         """Queue a failed run again. It keeps its results, and forgets only the error that ended it.
 
+        If that was the error of a child, the worker that continues the run retries the child too.
         Steps that the run has undone still count as done, so this logs a warning if an effect followed that error.
 
         Raises:
@@ -156,22 +164,7 @@ class RunHandle(Generic[ResultT]):
             return (await store.get(self._agent, self._id, is_brief=True)).run.retries
 
         async def write(_key: str) -> None:
-            cleanup = await self._cleanup()
-            request = workflow_pb2.RetryRunRequest(agent=store.ref(self._agent), id=self._id, retries=retries)
-            if (await store.write(lambda stub: stub.RetryRun, request)).has_later_writes:
-                logger.warning(
-                    "agent %s has been written to since run %s failed; the run still sees the states that it read then",
-                    self._agent,
-                    self._id,
-                )
-            if cleanup:
-                logger.warning(
-                    "run %s of agent %s called %s after the error that ended it. If that undid earlier steps, a retry "
-                    "still counts them as done. End a saga with GiveUp, and start a new run to try it again",
-                    self._id,
-                    self._agent,
-                    cleanup,
-                )
+            await store.retry(self._agent, self._id, retries)
 
         retries = cast("int", await recorded("run.retries", [self._agent, self._id], read))
         await recorded("run.retry", [self._agent, self._id], write)
@@ -236,7 +229,7 @@ class RunHandle(Generic[ResultT]):
                 stack.enter_context(execution.suspension.reading_output())
             async for response in await stack.enter_async_context(aclosing(self._follow(request))):
                 run = response.run
-                if run.outputs > request.after_seq and not run.output_bytes:
+                if run.outputs > request.after_seq and not run.output_bytes and STATUSES[run.status].has_ended:
                     raise Compacted(f"the output of run {self._id!r} has been removed", advice="Use the run's result.")
                 for event in response.output:
                     request.after_seq, step = event.seq, event.step if event.attempt else ""
@@ -248,14 +241,6 @@ class RunHandle(Generic[ResultT]):
                 if response.is_last:
                     yield OutputEvent(run.outputs, "end", STATUSES[run.status].value)
                     return
-
-    async def _cleanup(self) -> str:
-        """Return the name of an effect that a failed run made while it handled its error, or ""."""
-        run = (await self._store.get(self._agent, self._id)).run
-        if STATUSES[run.status] is RunStatus.FAILED:
-            with suppress(Refused):  # A caller may retry a run without being able to read a large error.
-                return str(cast("dict[str, Any]", await self._store.load(run.result)).get("cleanup", ""))
-        return ""
 
     def _follow(self, request: workflow_pb2.FollowRunRequest) -> AsyncGenerator[workflow_pb2.FollowRunResponse, None]:
         return self._store.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)
@@ -283,12 +268,14 @@ class RunHandle(Generic[ResultT]):
         return await self._outcome(run)
 
     async def _warn_if_unserved(self) -> None:
-        """Look once, after some seconds, whether the run or the first one that it awaits lacks a worker."""
+        """Look once, after some seconds, whether the run or the first one that holds it up lacks a worker."""
         await asyncio.sleep(2 * UNSERVED_S)
         with suppress(TallystickError):
             found = await self._store.get(self._agent, self._id, is_brief=True)
             for awaited in found.run.awaited[:1]:
                 found = await self._store.get(awaited.agent, awaited.id, is_brief=True)
+            if found.run.behind:
+                found = await self._store.get(found.run.agent, found.run.behind, is_brief=True)
             if is_unserved(found.run, found.now_unix_ms) and not found.is_paused:
                 warn_once(
                     f"a run of workflow {found.run.workflow} is waited for, but no worker takes it: either all are "
@@ -335,13 +322,18 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
     execution, given_id = current_execution(), request.id
     if execution is not None and execution.store.is_same(store):
         request.parent.agent, request.parent.id = execution.agent[1], execution.id
+    elif execution is not None:
+        warn_once(
+            f"a workflow starts {request.workflow} in another namespace or store ({store.namespace}), so that run is "
+            "not its child: no cancel or retry reaches it, and its usage isn't added"
+        )
 
     async def write(key: str) -> JSON:
         request.id = given_id or key[-20:] or store.calls.runtime.new_key()[-20:]
         # The run's cancel may be stored already. It then covers this child, unless the code is cleaning up after it.
         is_before_cancel = execution is not None and not execution.cancellation.is_delivered
         request.inherits_cancel = is_before_cancel and request.HasField("parent")
-        return (await store.start(request, arguments)).id
+        return (await store.start(request, arguments)).run.id
 
     identity: list[JSON] = [store.namespace, request.agent.agent, request.workflow, given_id, arguments.identity]
     return cast("str", await recorded("agent.start", identity, write, target=None if given_id else identity[:3]))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing, suppress
@@ -51,6 +52,8 @@ _IF_BUSY: Final = {
 }
 _HELD: Final = "held"
 _PAGE: Final = 200
+
+logger = logging.getLogger(__name__)
 
 
 class WorkflowStore:
@@ -133,7 +136,7 @@ class WorkflowStore:
         request = workflow_pb2.RunRequest(agent=self.ref(agent), id=run_id, is_brief=is_brief)
         return await self.read(lambda stub: stub.GetRun, request)
 
-    async def start(self, request: workflow_pb2.StartRunRequest, arguments: Arguments) -> workflow_pb2.RunInfo:
+    async def start(self, request: workflow_pb2.StartRunRequest, arguments: Arguments) -> workflow_pb2.RunResponse:
         what = f"the JSON of the arguments of workflow {request.workflow}"
         stored, text = arguments.to_store(), self.values.text(arguments.identity)
         request.arguments, request.actor = await self.values.store_text(text, None, what), self.actor
@@ -143,7 +146,7 @@ class WorkflowStore:
         if request.continues and may_have_references(text) and (plain := dumps(as_written(text))) != text:
             request.arguments = await self._continued_arguments(request, plain) or request.arguments
         try:
-            return (await self.write(lambda stub: stub.StartRun, request, request.id)).run
+            started = await self.write(lambda stub: stub.StartRun, request, request.id)
         except Invalid as error:
             if error.reason is Reason.KEY_REUSED and may_have_references(text):
                 with suppress(Denied, NotFound):
@@ -153,6 +156,36 @@ class WorkflowStore:
                     if run.workflow == request.workflow and dumps(as_written(text)) in forms:
                         return run
             raise
+        _warn_of_later_writes(started)
+        if started.replayed and request.at_unix_ms and _has_other_time(started, request.at_unix_ms):
+            logger.warning(
+                "agent %s already has run %s, so the new time in `at` is not used. To move a run, cancel it and start "
+                "one with another id",
+                started.run.agent,
+                started.run.id,
+            )
+        return started
+
+    async def retry(self, agent: str, run_id: str, retries: int) -> None:
+        cleanup = await self._cleanup(agent, run_id)
+        request = workflow_pb2.RetryRunRequest(agent=self.ref(agent), id=run_id, retries=retries)
+        _warn_of_later_writes(await self.write(lambda stub: stub.RetryRun, request))
+        if cleanup:
+            logger.warning(
+                "run %s of agent %s called %s after the error that ended it. If that undid earlier steps, a retry "
+                "still counts them as done. End a saga with GiveUp, and start a new run to try it again",
+                run_id,
+                agent,
+                cleanup,
+            )
+
+    async def _cleanup(self, agent: str, run_id: str) -> str:
+        """Return the name of an effect that a failed run made while it handled its error, or ""."""
+        run = (await self.get(agent, run_id)).run
+        if STATUSES[run.status] is RunStatus.FAILED:
+            with suppress(Refused):  # A caller may retry a run without being able to read a large error.
+                return str(cast("dict[str, Any]", await self.load(run.result)).get("cleanup", ""))
+        return ""
 
     async def _continued_arguments(self, request: workflow_pb2.StartRunRequest, plain: bytes) -> bytes | None:
         """Return the stored arguments of an unfinished run that 0.3.0 has started with this unescaped text."""
@@ -299,6 +332,25 @@ def unix_ms_of(field: str, time: datetime) -> int:
     if time.utcoffset() is None:
         raise Invalid(f"{field} needs a time zone, since workers may be in another one", metadata={"field": field})
     return max(1, math.ceil(time.timestamp() * 1000))
+
+
+def _warn_of_later_writes(retried: workflow_pb2.RunResponse) -> None:
+    if retried.has_later_writes:
+        logger.warning(
+            "agent %s has been written to since run %s failed; the run still sees the states that it read then",
+            retried.run.agent,
+            retried.run.id,
+        )
+
+
+def _has_other_time(known: workflow_pb2.RunResponse, at_unix_ms: int) -> bool:
+    run = known.run
+    if known.at_unix_ms:
+        return at_unix_ms != known.at_unix_ms
+    # It was started without a time, or by a node that doesn't keep it.
+    if run.started_unix_ms:
+        return at_unix_ms > run.started_unix_ms
+    return at_unix_ms > run.due_unix_ms or max(at_unix_ms, known.now_unix_ms) < run.due_unix_ms
 
 
 def _status_names(status: str | Iterable[str] | None) -> set[str]:

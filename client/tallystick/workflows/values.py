@@ -15,6 +15,9 @@ from tallystick.v1 import workflow_pb2
 UNSERVED_S: Final = 5.0
 """A run that has been ready for this many seconds counts as one that no worker takes."""
 
+_LATEST_UNIX_MS: Final = 253_402_214_400_000
+"""The last day of the year 9999. Later times don't fit into a `datetime` in every time zone."""
+
 
 class Cancelled(BaseException):
     """Raised once in each thread of a cancelled workflow, at its next call. Async code gets `asyncio.CancelledError`.
@@ -239,7 +242,7 @@ def schedule_info(schedule: workflow_pb2.ScheduleInfo) -> ScheduleInfo:
 
 
 def _time(unix_ms: int) -> datetime | None:
-    return to_time(unix_ms) if unix_ms else None
+    return to_time(min(unix_ms, _LATEST_UNIX_MS)) if unix_ms else None
 
 
 def _detail(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> str:
@@ -248,6 +251,11 @@ def _detail(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> 
         return why_cancelled(run)
     if is_paused:
         return "the store was restored, and starts nothing until `tallystick run resume`"
+    if 0 < run.behind_ready_unix_ms <= now_unix_ms - UNSERVED_S * 1000:
+        return (
+            f"it is behind run {run.behind}, which no worker takes: none runs the workflow {run.behind_workflow} for "
+            "this agent, or all are busy"
+        )
     if run.behind:
         return f"it is behind run {run.behind}"
     if is_unserved(run, now_unix_ms):
@@ -260,7 +268,7 @@ def _detail(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> 
             for each in run.awaited[:1]
         ),
         *([f"{len(run.awaited) - 1} more runs"] if len(run.awaited) > 1 else []),
-        *([f"{to_time(run.due_unix_ms):%Y-%m-%d %H:%M:%S} UTC"] if run.due_unix_ms > now_unix_ms else []),
+        *([f"{_time(run.due_unix_ms):%Y-%m-%d %H:%M:%S} UTC"] if run.due_unix_ms > now_unix_ms else []),
     ]
     if awaited:
         return "it waits for " + " or ".join(awaited)

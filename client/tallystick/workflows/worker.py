@@ -47,6 +47,10 @@ CLAIMED_AT_ONCE: Final = 50
 """Maximum number of runs that one request claims."""
 
 _LOOK_FOR_DEAD_S: Final = 0.2
+_SHARED: Final = (
+    "agent.run shares run %s of agent %s with another caller or a worker, since equal calls join one run. If each "
+    "call is to have a run of its own, give them different arguments, or use start"
+)
 
 logger = logging.getLogger(__name__)
 
@@ -143,9 +147,9 @@ class Worker:
             finally:
                 self._serving.cancel()  # If the caller is cancelled, the leases run out.
 
-    async def _result_of(self, handle: RunHandle[JSON]) -> JSON:
+    async def _result_of(self, handle: RunHandle[JSON], number: int) -> JSON:
         """Work until one run has ended, and return its result. An interruption doesn't wait for the step."""
-        self._last_run = handle.id
+        self._last_run, self._work.run = handle.id, number
         async with self:
             tasks = [asyncio.create_task(each) for each in (handle._stored_result(), self.wait())]  # noqa: SLF001
             try:
@@ -292,7 +296,7 @@ class Worker:
             logger.warning("run %s of agent %s is left to be recovered: %s", execution.id, execution.agent[1], error)
         finally:
             lease.lose()
-        await lease.give_back()
+        await execution.give_back()
 
     def _on_executed(self, task: asyncio.Task[None]) -> None:
         execution = self._executions.pop(task)
@@ -308,7 +312,7 @@ class Worker:
         if self._executions and not self._calls.closed:
             await asyncio.wait(self._executions, timeout=None if math.isinf(self._grace_s) else self._grace_s)
         for execution in self._executions.values():
-            execution.abandon()
+            execution.stop()
         if self._executions:
             await asyncio.wait(self._executions)
 
@@ -328,6 +332,7 @@ class Worker:
                 request = lease_pb2.ReleaseLeaseRequest(agent=store.ref(run.agent), epoch=run.epoch, actor=store.actor)
                 with suppress(Refused):  # Another worker was faster.
                     await self._calls.write(lambda node: node.leases.ReleaseLease, request, key="", timeout_s=None)
+                    logger.warning("run %s of agent %s has lost its worker, whose process has ended", run.id, run.agent)
 
 
 class _RunHere(RunHandle[JSON]):
@@ -336,6 +341,7 @@ class _RunHere(RunHandle[JSON]):
     def __init__(self, store: WorkflowStore, log: AgentLog, run_id: str) -> None:
         super().__init__(store, log.agent.name, run_id)
         self._steps, self._polled = log.agent.steps, ""
+        self.ended_by = ""
 
     async def _ends_wait(self, run: workflow_pb2.RunInfo) -> bool:
         if run.status != workflow_pb2.RUN_STATUS_WAITING:
@@ -353,6 +359,7 @@ class _RunHere(RunHandle[JSON]):
     async def _outcome(self, run: workflow_pb2.RunInfo) -> JSON:
         if self._polled:
             raise unanswered(self._polled)
+        self.ended_by = "" if run.status == workflow_pb2.RUN_STATUS_CANCELLED else run.holder
         return await super()._outcome(run)
 
 
@@ -383,12 +390,22 @@ async def run_here(
 
     async def run(key: str) -> JSON:
         request.id = (key or store.calls.runtime.new_key())[-20:]
-        started = await store.start(request, arguments)
+        request.reserves = True
+        answer = await store.start(request, arguments)
+        started = answer.run
         for held in filter(is_hold, started.questions):  # This wakes it, since the caller may have other code.
             await store.questions.withdraw(agent, question_id=held)
         if started.behind:
-            logger.warning("agent %s first has to end its run %s", agent, started.behind)
-        return await worker._result_of(_RunHere(store, open_log(store, agent), started.id))  # noqa: SLF001 - not public
+            text = "agent %s first has to end its run %s. If nothing executes that run, start a worker or cancel it"
+            logger.warning(text, agent, started.behind)
+        if answer.has_caller:
+            logger.warning(_SHARED, started.id, agent)
+        handle = _RunHere(store, open_log(store, agent), started.id)
+        try:
+            return await worker._result_of(handle, started.number)  # noqa: SLF001 - not public
+        finally:  # The node doesn't know of a caller that has come at the same moment, or that uses another node.
+            if not (answer.has_caller or started.ended_unix_ms) and handle.ended_by not in ("", worker.holder):
+                logger.warning(_SHARED, started.id, agent)
 
     identity: list[JSON] = [agent, workflow.name, arguments.identity]
     return workflow.types.convert("return", await recorded("agent.run", identity, run, target=identity[:2]))

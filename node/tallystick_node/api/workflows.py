@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import aclosing
 from functools import partial
 from typing import Final, TypeVar
 
@@ -60,6 +62,8 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         super().__init__(log, reads, headers)
         self._rows = reads.workflows
         self._changes = changes
+        self._callers = Counter[int]()
+        """The open streams of callers of `Agent.run`, by the numbers of their runs."""
 
     # Runs
 
@@ -73,7 +77,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         if request.timeout_ms and not is_delayed:  # A delayed claim counts the time limit from this command.
             await self._log.confirm_time(calls.timeout_s(context))
         now = await self._known_unix_ms(context) if is_delayed else self._log.unix_ms()
-        if request.detailed_arguments and self._log.version < Since.ARGUMENT_DETAILS:
+        if (request.detailed_arguments or request.continues) and self._log.version < Since.ARGUMENT_DETAILS:
             await self._log.catch_up(calls.timeout_s(context))  # A node that is behind doesn't know the version.
         has_details = request.detailed_arguments and self._log.version >= Since.ARGUMENT_DETAILS
         command = runs.StartRun(
@@ -90,8 +94,15 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             actor=calls.actor(context, request.actor),
             inherits_cancel=request.inherits_cancel,
             fingerprint=runs.fingerprint_of(request.workflow, request.arguments) if has_details else b"",
+            has_marks=self._is_upgraded,
+            reserves=request.reserves and self._is_upgraded,
         )
-        return await self._submit(command, context)
+        response = await self._submit(command, context)
+        if response.replayed:
+            number = response.run.number
+            response.at_unix_ms = max(self._read(lambda: self._rows.mark(number, records.Mark.AT)), default=0)
+            response.has_caller = number in self._callers
+        return response
 
     @calls.unary
     async def GetRun(self, request: pb.RunRequest, context: Context) -> pb.RunResponse:
@@ -141,17 +152,15 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
     async def CancelRun(self, request: pb.CancelRunRequest, context: Context) -> pb.RunResponse:
         target, actor = _target(request.agent), calls.actor(context, request.actor)
         return await self._submit(
-            runs.CancelRun(self._log.unix_ms(), target, request.id, request.is_forced, actor), context
+            runs.CancelRun(self._log.unix_ms(), target, request.id, request.is_forced, actor, request.descendants),
+            context,
         )
 
     @calls.unary
     async def RetryRun(self, request: pb.RetryRunRequest, context: Context) -> pb.RunResponse:
         await self._log.confirm_time(calls.timeout_s(context))  # As for a start with a time limit.
         command = runs.RetryRun(self._log.unix_ms(), _target(request.agent), request.id, request.retries)
-        done = await self._log.submit(command, calls.timeout_s(context), RunsResult)
-        response = self._response(done.runs[0], replayed=done.replayed)
-        response.has_later_writes = done.has_later_writes
-        return response
+        return await self._submit(command, context)
 
     @calls.unary
     async def ResumeRuns(self, _request: pb.ResumeRunsRequest, context: Context) -> pb.ResumeRunsResponse:
@@ -203,6 +212,18 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
 
     @calls.streaming
     async def WatchWork(self, request: pb.WatchWorkRequest, context: Context) -> AsyncIterator[pb.WatchWorkResponse]:
+        caller = Counter([request.work.run])
+        self._callers.update(caller)
+        try:
+            async with aclosing(self._watch_work(request, context)) as news:
+                async for each in news:
+                    yield each
+        finally:
+            self._callers -= caller
+
+    async def _watch_work(
+        self, request: pb.WatchWorkRequest, context: Context
+    ) -> AsyncGenerator[pb.WatchWorkResponse, None]:
         work, holder = _work(request.work), request.work.holder
         await self._log.wait_version(Since.WORKFLOWS, "a workflow", calls.timeout_s(context))
         sent, repeat_s, repeat_unix_ms = None, _REPEAT_WORK_S, 0
@@ -210,7 +231,9 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         while True:
             now = self._log.unix_ms()
             until_unix_ms = now if self._log.knows_time else 0
-            first = None if self._rows.is_paused else self._read(partial(self._rows.first_due, work, until_unix_ms))
+            first = (
+                None if self._rows.is_paused else self._read(partial(self._rows.first_due, work, until_unix_ms, now))
+            )
             has_work = first is not None and first[0] <= until_unix_ms
             news = pb.WatchWorkResponse(
                 has_work=has_work,
@@ -255,15 +278,17 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
                 ignores_time=not self._log.knows_time,
                 is_repeated=request.is_repeated,
                 max_delay_ms=_CLAIM_DELAY_MS if self._log.version >= Since.CONFIRMED_TIME else 0,
+                run=work.run if self._is_upgraded else 0,
+                isolates=self._is_upgraded,
             )
 
         claim().check()
         await self._log.wait_version(Since.WORKFLOWS, "a workflow", timeout_s)
         await self._log.catch_up(timeout_s)
-        if request.limit and self._log.knows_time and not self._rows.is_paused:
+        if request.limit and not work.run and self._log.knows_time and not self._rows.is_paused:
             await self._fire_schedules(work, timeout_s)
         command = claim()
-        ready = self._read(partial(self._rows.ready, work, command.until_unix_ms, request.limit))
+        ready = self._read(partial(self._rows.ready, work, command.until_unix_ms, request.limit, command.time_unix_ms))
         if any(run.timeout_ms and not run.deadline_unix_ms for run in ready):
             await self._log.confirm_time(timeout_s)
             command = claim()
@@ -276,9 +301,22 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
     @calls.unary
     async def AddOutput(self, request: pb.AddOutputRequest, context: Context) -> pb.AddOutputResponse:
         checks.check_count("batches", len(request.batches), limits.OUTPUT_BATCHES)
+        if not self._is_upgraded and any(each.read_seq for each in request.batches):
+            await self._log.catch_up(calls.timeout_s(context))
         now = self._log.unix_ms()
         commands = [
-            (output.AddOutput(now, _target(each.agent), each.number, each.epoch, each.batch, _events(each.events)), "")
+            (
+                output.AddOutput(
+                    now,
+                    _target(each.agent),
+                    each.number,
+                    each.epoch,
+                    each.batch,
+                    _events(each.events),
+                    each.read_seq if self._is_upgraded else 0,
+                ),
+                "",
+            )
             for each in request.batches
         ]
         outcomes = await self._log.submit_all(commands, calls.timeout_s(context), RunsResult)
@@ -355,10 +393,12 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         return await self._submit(command, context)
 
     async def _submit(
-        self, command: runs.StartRun | runs.CancelRun | runs.SuspendRun | runs.EndRun, context: Context
+        self, command: runs.StartRun | runs.CancelRun | runs.RetryRun | runs.SuspendRun | runs.EndRun, context: Context
     ) -> pb.RunResponse:
         done = await self._log.submit(command, calls.timeout_s(context), RunsResult)
-        return self._response(done.runs[0], replayed=done.replayed)
+        response = self._response(done.runs[0], replayed=done.replayed)
+        response.has_later_writes = done.has_later_writes
+        return response
 
     async def _submit_schedule(
         self, command: schedules.SetSchedule | schedules.DeleteSchedule, context: Context
@@ -389,6 +429,10 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             )
         return self._log.unix_ms()
 
+    @property
+    def _is_upgraded(self) -> bool:
+        return self._log.version >= Since.RUN_LIFECYCLE
+
     def _read(self, look: Callable[[], T]) -> T:
         return self._log.read_or_stop(look)
 
@@ -411,6 +455,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             is_paused=self._rows.is_paused,
             replayed=replayed,
             is_time_unknown=not self._log.knows_time,
+            can_cancel_descendants=self._is_upgraded,
         )
 
     def _claimed_infos(self, claimed: Sequence[RunRecord]) -> list[pb.RunInfo]:
@@ -440,7 +485,9 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             info.parent.agent, info.parent.id = parent.agent, parent.id
         if run.status is RunStatus.QUEUED and not run.ready_unix_ms:
             first = [each for each in rows.unended(run.target, 1) if each.number != run.number]
-            info.behind = first[0].id if first and info.due_unix_ms <= self._log.unix_ms() else ""
+            if first and info.due_unix_ms <= self._log.unix_ms():
+                info.behind, info.behind_workflow = first[0].id, first[0].workflow
+                info.behind_ready_unix_ms = first[0].ready_unix_ms
         if run.status is RunStatus.WAITING and run.due_unix_ms:
             prefix = prefix_of_delays(run.token)
             following = self._reads.steps.steps(run.target, prefix, 1, with_ends=False).items
@@ -481,7 +528,8 @@ def _target(ref: common_pb2.AgentRef) -> Target:
 def _work(work: pb.Work) -> Work:
     checks.check_name("namespace", work.namespace)
     checks.check_count("workflows", len(work.workflows), limits.WORKFLOWS)
-    return Work(work.namespace, list(work.workflows), work.prefix, work.agent)
+    records.check_numbers(run=work.run)
+    return Work(work.namespace, list(work.workflows), work.prefix, work.agent, work.run)
 
 
 def _member(kind: type[E], number: int) -> E:

@@ -106,6 +106,7 @@ class ContextRuntime:
         self.exchange = _make_exchange(self.hub, self.merged.following, self.documents, host, cluster)
         self.hub.coverage = self.exchange.coverage
         self.merged.fetch_from_members = self.exchange.fetch_document
+        self.exchange.restoring = self.merged.restoring
         self.hub.on_local(self.exchange.push)
         self.hub.presence.on_local(self.exchange.push_presence)
         registry.listen(_ReplicationListener(self.exchange))

@@ -299,7 +299,22 @@ USAGE_NAMES: Final = 32
 """Different figures in the usage of one run. Further ones are left out of its sums."""
 
 USAGE_ANCESTORS: Final = 32
-"""Runs above a run to whose sums its usage is added."""
+"""Nearest runs above a run to whose sums its usage is added."""
+
+USAGE_FIRST_ANCESTORS: Final = 8
+"""Runs at the beginning of a chain whose sums get the usage of all its runs, however long it is."""
+
+USAGE_OPEN_ANCESTORS: Final = 256
+"""Open or failed runs in the middle of a long chain whose sums get the usage of all later runs."""
+
+RUN_RESERVED_MS: Final = 10_000
+"""How long workers leave a run that is ready to the caller of `Agent.run`."""
+
+SUSPECT_WAIT_MS: Final = 60_000
+"""How long a run that fails with its next lost worker waits for a worker without other runs."""
+
+SUSPECT_ALONE_MS: Final = 300_000
+"""How long a run that fails with its next lost worker keeps other runs off its worker, unless it completes a step."""
 
 CIRCLE_RUNS: Final = 10_000
 """Runs that are followed to find out whether a run would wait for itself."""

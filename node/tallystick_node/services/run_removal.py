@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 from typing import Final
 
 from tallystick.errors import TallystickError
@@ -11,6 +12,7 @@ from tallystick_node.core.workflows.runs import RemoveEndedRuns, RunsResult
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.workflow_changes import WorkflowChanges
 from tallystick_node.storage.state.workflows import SqlWorkflowTables
+from tallystick_node.versions import Since
 
 log = logging.getLogger(__name__)
 
@@ -34,18 +36,24 @@ class RunRemovalTask:
     async def run(self) -> None:
         """Remove until cancelled."""
         await self._changes.tables_exist.wait()
+        pause_s = min(max(1.0, self._output_ms / 1e6), 60.0)  # Each look has to pass the runs that are still needed.
         while True:
             left_ms = self._log.read_or_stop(self._next_unix_ms) - self._log.unix_ms()
-            await asyncio.sleep(max(1.0, left_ms / 1000) if left_ms >= 0 else await self._remove())
+            await asyncio.sleep(max(pause_s, left_ms / 1000) if left_ms >= 0 else await self._remove())
+
+    @property
+    def _keeps_needed(self) -> bool:
+        return self._log.version >= Since.RUN_LIFECYCLE
 
     def _next_unix_ms(self) -> int:
         """Return when something is to be removed. What ends from now on is kept at least as long as output is."""
         tables, now = self._tables, self._log.unix_ms()
+        ended = partial(tables.ended, limit=1, keeps_needed=self._keeps_needed)
         return min(
             [
                 now + self._output_ms,
-                *(run.ended_unix_ms + self._output_ms for run in tables.ended(now, 1, with_output=True)),
-                *(run.ended_unix_ms + self._runs_ms for run in tables.ended(now, 1)),
+                *(run.ended_unix_ms + self._output_ms for run in ended(now, with_output=True)),
+                *(run.ended_unix_ms + self._runs_ms for run in ended(now + self._output_ms - self._runs_ms)),
                 *(message.taken_unix_ms + self._runs_ms for message in tables.taken(now, 1)),
             ]
         )
@@ -57,7 +65,7 @@ class RunRemovalTask:
             return _REMOVE_AGAIN_S
         if self._log.read_or_stop(self._next_unix_ms) >= now:  # The time for removals can lag behind.
             return 1.0
-        command = RemoveEndedRuns(now, max(0, now - self._runs_ms), max(0, now - self._output_ms))
+        command = RemoveEndedRuns(now, max(0, now - self._runs_ms), max(0, now - self._output_ms), self._keeps_needed)
         try:
             await self._log.submit(command, _SUBMIT_TIMEOUT_S, RunsResult)
         except TallystickError as error:

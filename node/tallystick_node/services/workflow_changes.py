@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
@@ -14,11 +15,15 @@ from tallystick_node.host import periodic
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.workflows import SqlWorkflowTables
 
+log = logging.getLogger(__name__)
+
 PROGRESS_S: Final = 5.0
 """A stream about workflows sends a message after this time at the latest, so that its client notices a lost node."""
 
 _SUBMIT_TIMEOUT_S: Final = 5.0
 _PASS_ON_AGAIN_S: Final = 0.5
+_EXPIRED: Final = "its lease has expired, so the worker was killed, frozen or cut off"
+_RELEASED: Final = "its lease was released, because the worker has died or given it up; see the logs of the workers"
 
 Subject: TypeAlias = tuple[str, str]
 """A namespace and an agent, or "" for all of its agents."""
@@ -39,6 +44,11 @@ class WorkflowChanges:
         if not self._tables.exist or (events and not any(type(event) is WorkflowEvent for event in events)):
             return
         self.tables_exist.set()
+        while self._tables.lost_workers:
+            run, has_expired = self._tables.lost_workers.popleft()
+            why = _EXPIRED if has_expired else _RELEASED
+            names = {"namespace": run.namespace, "agent": run.agent, "run": run.id, "worker": run.holder}
+            log.warning("a run has lost its worker", extra={"event": "run_lost_worker", "why": why, **names})
         if self._tables.may_have_pending:
             self.has_pending.set()
         changed = self._tables.take_changed_agents()

@@ -28,6 +28,7 @@ async def broken(
     runs = [run async for run in client.runs()]
     got = {fact.site: fact.value for fact in records.facts if fact.kind == "got"}
     complaints = [*_one_writer(await _events(client)), *_one_way(records.facts), *_messages(records)]
+    complaints += records.complaints
     complaints += _timers(records, clock_error_s)
     complaints += _schedule([run for run in reversed(runs) if run.agent == SCHEDULED])
     counts = Counter((run.agent, run.id if run.parent is None else "") for run in runs)

@@ -19,6 +19,7 @@ WORDS: Final = 3
 """Number of values that one attempt of `speak` emits."""
 CHILD_ACTIONS: Final = ("speak", "sleep 1", "write")
 FOREVER_S: Final = 3e8
+RELAYED: Final = "relayed"
 
 _RECOVERIES: Final = 1000
 _WORD_S: Final = 0.15
@@ -107,7 +108,25 @@ async def tick(agent: Agent) -> None:
     await agent.sleep(0.5)
 
 
-WORKFLOWS: Final = (job, tick)
+@tallystick.workflow(name="workload-relay", max_recoveries=_RECOVERIES)
+async def relay(agent: Agent, names: list[str], *, stays: bool = False) -> None:
+    """Start a chain with one run on each of these agents. Its last run is planned, and the one before never ends."""
+    if len(names) == 2:
+        await agent.client.agent(names[1]).start(relay, [], id=RELAYED, at=FOREVER_S)
+    if names:
+        await agent.client.agent(names[0]).start(relay, names[1:] if len(names) > 2 else [], id=RELAYED)
+    if stays or not names:
+        await agent.sleep(FOREVER_S)
+
+
+@tallystick.workflow(name="workload-fragile", max_recoveries=1)
+async def fragile(agent: Agent) -> None:
+    """Work for longer than a stopping worker waits."""
+    WITNESS.get().tell("began", agent, agent.name)
+    await asyncio.sleep(1.5)
+
+
+WORKFLOWS: Final = (job, tick, relay, fragile)
 
 
 async def _act(agent: Agent, site: str, action: str) -> JSON:

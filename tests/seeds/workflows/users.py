@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 
 from tallystick import Client, NotFound, OutputEvent, Question, RunHandle, RunInfo, RunStatus
 from tallystick.errors import Conflict, StaleOwner, Unavailable, Undecided
-from tests.seeds.workflows.jobs import FOREVER_S, Fact, job, tick
+from tests.seeds.workflows.jobs import FOREVER_S, RELAYED, Fact, job, relay, tick
 
 T = TypeVar("T")
 
@@ -30,6 +30,7 @@ _ACTIONS: Final = ("write", "write", "read", "speak", "speak", "emit", "gamble",
 _RECEIVES: Final = ("receive", "receive", "receive", "receive 0", "receive 0.5", "receive 3") * 2
 _START_S: Final = 0.8
 """Average time between two starts."""
+_CHAIN_S: Final = 3.0
 _SEND_S: Final = 1.0
 _RELEASE_S: Final = 2.0
 _AGAIN_S: Final = 0.2
@@ -65,6 +66,7 @@ class WorkflowRecords:
     """What the executions have reported, what the users did, and the messages of each agent in their order."""
 
     facts: list[Fact] = field(default_factory=list)
+    complaints: list[str] = field(default_factory=list)
     stories: list[Story] = field(default_factory=list)
     sent: defaultdict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
 
@@ -113,6 +115,7 @@ class Users:
             endless = [self._tasks.create_task(each) for each in (self._answer_all(), *map(self._mail, MAILED))]
             self._tasks.create_task(self._schedule())
             self._tasks.create_task(self._release_leases(random.Random(self._rng.random())))
+            self._chains = self._tasks.create_task(self._cancel_chains())
             while not self._is_finishing:
                 if len(self._unended) < _UNENDED_MOST:
                     self._begin(self._drawn_story())
@@ -140,6 +143,7 @@ class Users:
         try:
             async with asyncio.timeout(patience_s):
                 await self._end_schedule()
+                await asyncio.wait([self._chains])
         except TimeoutError:
             raise Stuck("the schedule starts no further run, or its runs or a child do not end") from None
         self._has_finished.set()
@@ -245,6 +249,24 @@ class Users:
                     lease = rng.choice(held)
                     await self._client.agent(lease.agent).release_lease(lease.epoch)
 
+    async def _cancel_chains(self) -> None:
+        """Cancel runs behind children that have ended. A run that a cancel misses never ends."""
+        for number in itertools.count():
+            names = [f"relay-{number}-{place}" for place in range(4 + number % 3)]
+            first, *middle, last, planned = (self._client.agent(name).get_run(RELAYED) for name in names)
+            await answered(partial(self._client.agent(names[0]).start, relay, names[1:], stays=True, id=RELAYED))
+            for run in middle:
+                await _until_ended(run)
+            await answered(first.cancel)
+            await _until_ended(last)
+            if (status := await answered(planned.status)) is not RunStatus.QUEUED:
+                self._records.complaints.append(f"ends: the planned run of {planned.agent} is {status}")
+            await answered(partial(middle[0].cancel, descendants=True))
+            await _until_ended(planned)
+            await asyncio.sleep(_CHAIN_S)
+            if self._is_finishing:
+                return
+
     async def _schedule(self) -> None:
         """Set the schedule again and again, as a program does at each of its starts."""
         schedule = partial(self._client.agent(SCHEDULED).schedule, "ticks", tick, cron=f"*/{PERIOD_S} * * * * *")
@@ -286,6 +308,14 @@ class Users:
 async def _after(seconds: float, call: Callable[[], Awaitable[object]]) -> None:
     await asyncio.sleep(seconds)
     await answered(call)
+
+
+async def _until_ended(run: RunHandle[Any]) -> None:
+    while True:
+        with suppress(NotFound):  # Its parent has yet to start it.
+            if (await answered(run.status)).has_ended:
+                return
+        await asyncio.sleep(2 * _AGAIN_S)
 
 
 async def _retry(story: Story, run: RunHandle[Any]) -> None:

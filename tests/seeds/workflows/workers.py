@@ -8,12 +8,13 @@ import random
 import statistics
 from typing import Final
 
+from tallystick import Client, WorkersLost
 from tallystick_node.consensus.limits import CLOCKS_AGREE_S
 from tallystick_node.sim.cluster import SimCluster
 from tallystick_node.sim.loop import State
 from tests.seeds.workflows import checks
 from tests.seeds.workflows.frozen_clocks import FrozenClocks
-from tests.seeds.workflows.jobs import WITNESS, WORKFLOWS, Fact, Witness
+from tests.seeds.workflows.jobs import WITNESS, WORKFLOWS, Fact, Witness, fragile
 from tests.seeds.workflows.users import NAMESPACE, Stuck, Users, WorkflowRecords
 
 WORKERS: Final = 2
@@ -67,7 +68,31 @@ class WorkflowLoad:
         for worker in self._workers.values():
             await worker.stop()
         async with self._cluster.connect(NAMESPACE, timeout_s=PATIENCE_S, actor="judge") as client:
-            return await checks.broken(client, self.records, self._clock_error_s)
+            return await checks.broken(client, self.records, self._clock_error_s) or await self._check_blame(client)
+
+    async def _check_blame(self, client: Client) -> list[str]:
+        """Only a run that kills its workers fails. This needs a healed cluster, which loses no other workers."""
+        runs = [await client.agent(f"fragile-{number}").start(fragile) for number in range(2)]
+        killer, facts = self._rng.choice(runs).agent, self.records.facts
+        for is_orderly in (True, False, False):
+            seen, worker = len(facts), self._new_worker(0)
+            for _ in range(round(PATIENCE_S / _LOOK_S)):
+                if any(fact.agent == killer for fact in facts[seen:]):
+                    break
+                await asyncio.sleep(_LOOK_S)
+            else:
+                return [f"blame: {killer} is not executed again"]
+            if is_orderly:
+                await worker.stop()
+            worker.kill()
+        worker = self._new_worker(0)
+        ends = await asyncio.gather(*(run.result(timeout_s=PATIENCE_S) for run in runs), return_exceptions=True)
+        await worker.stop()
+        return [
+            f"blame: {run.agent} has ended with {end!r}, and {killer} has killed the workers"
+            for run, end in zip(runs, ends, strict=True)
+            if not (isinstance(end, WorkersLost) if run.agent == killer else end is None)
+        ]
 
     async def close(self) -> None:
         """End the users and workers."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
@@ -50,6 +52,25 @@ def test_a_repeated_restore_keeps_later_edits_and_restores(own_key: str | None) 
             assert plan.to_json() == await stored.to_json() == {"m": {"k": "b", "later": 1}}
 
     run(scenario)
+
+
+def test_a_restore_that_reaches_two_nodes_at_once_is_applied_once() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        for source, target in itertools.permutations("abc", 2):
+            cluster.delay(source, target, 0.03, 0.02)
+        async with cluster.connect_via("a") as one, cluster.connect_via("b") as two, one.context("plan") as plan:
+            plan.text("notes").set("Hello")
+            await plan.save_version("good")
+            plan.text("notes").set("")
+            await plan.flush()
+            await asyncio.gather(
+                *(each.stored_context("plan").restore("good", idempotency_key="k") for each in (one, two))
+            )
+            await cluster.sleep(3)
+            assert str(plan.text("notes")) == "Hello"
+
+    with SimCluster(nodes=3, seed=1, contexts=True) as cluster:
+        cluster.run(scenario)
 
 
 def test_a_document_remembers_a_limited_number_of_restores(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2042,6 +2042,8 @@ class StartRun(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     INHERITS_CANCEL_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
+    HAS_MARKS_FIELD_NUMBER: _builtins.int
+    RESERVES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -2053,6 +2055,8 @@ class StartRun(_message.Message):
     actor: _builtins.str
     inherits_cancel: _builtins.bool
     fingerprint: _builtins.bytes
+    has_marks: _builtins.bool
+    reserves: _builtins.bool
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2070,10 +2074,12 @@ class StartRun(_message.Message):
         actor: _builtins.str = ...,
         inherits_cancel: _builtins.bool = ...,
         fingerprint: _builtins.bytes = ...,
+        has_marks: _builtins.bool = ...,
+        reserves: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "fingerprint", b"fingerprint", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "fingerprint", b"fingerprint", "has_marks", b"has_marks", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "reserves", b"reserves", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2096,6 +2102,8 @@ class ClaimRuns(_message.Message):
     IGNORES_TIME_FIELD_NUMBER: _builtins.int
     IS_REPEATED_FIELD_NUMBER: _builtins.int
     MAX_DELAY_MS_FIELD_NUMBER: _builtins.int
+    RUN_FIELD_NUMBER: _builtins.int
+    ISOLATES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     agent: _builtins.str
@@ -2107,6 +2115,8 @@ class ClaimRuns(_message.Message):
     ignores_time: _builtins.bool
     is_repeated: _builtins.bool
     max_delay_ms: _builtins.int
+    run: _builtins.int
+    isolates: _builtins.bool
     @_builtins.property
     def workflows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2127,10 +2137,12 @@ class ClaimRuns(_message.Message):
         ignores_time: _builtins.bool = ...,
         is_repeated: _builtins.bool = ...,
         max_delay_ms: _builtins.int = ...,
+        run: _builtins.int = ...,
+        isolates: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "is_repeated", b"is_repeated", "limit", b"limit", "max_delay_ms", b"max_delay_ms", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "is_repeated", b"is_repeated", "isolates", b"isolates", "limit", b"limit", "max_delay_ms", b"max_delay_ms", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "run", b"run", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2232,9 +2244,11 @@ class CancelRun(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     IS_FORCED_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    DESCENDANTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     is_forced: _builtins.bool
     actor: _builtins.str
+    descendants: _builtins.bool
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2244,10 +2258,11 @@ class CancelRun(_message.Message):
         id: _builtins.str = ...,
         is_forced: _builtins.bool = ...,
         actor: _builtins.str = ...,
+        descendants: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "id", b"id", "is_forced", b"is_forced", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "descendants", b"descendants", "id", b"id", "is_forced", b"is_forced", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2315,17 +2330,20 @@ class RemoveEndedRuns(_message.Message):
 
     RUNS_BEFORE_UNIX_MS_FIELD_NUMBER: _builtins.int
     OUTPUT_BEFORE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    KEEPS_NEEDED_FIELD_NUMBER: _builtins.int
     runs_before_unix_ms: _builtins.int
     output_before_unix_ms: _builtins.int
+    keeps_needed: _builtins.bool
     def __init__(
         self,
         *,
         runs_before_unix_ms: _builtins.int = ...,
         output_before_unix_ms: _builtins.int = ...,
+        keeps_needed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["output_before_unix_ms", b"output_before_unix_ms", "runs_before_unix_ms", b"runs_before_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keeps_needed", b"keeps_needed", "output_before_unix_ms", b"output_before_unix_ms", "runs_before_unix_ms", b"runs_before_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2340,9 +2358,11 @@ class AddOutput(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     BATCH_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
+    READ_SEQ_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     batch: _builtins.int
+    read_seq: _builtins.int
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -2355,10 +2375,11 @@ class AddOutput(_message.Message):
         epoch: _builtins.int = ...,
         batch: _builtins.int = ...,
         events: _abc.Iterable[Global___OutputEvent] | None = ...,
+        read_seq: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "epoch", b"epoch", "events", b"events", "number", b"number", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "epoch", b"epoch", "events", b"events", "number", b"number", "read_seq", b"read_seq", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1142,6 +1142,7 @@ class CompareContextsReply(_message.Message):
     DOCUMENTS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     SEAL_FIELD_NUMBER: _builtins.int
+    RESTORING_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     seal: _builtins.int
     """with `guid`: position of the SealContext that this node has applied; 0: none"""
@@ -1151,6 +1152,10 @@ class CompareContextsReply(_message.Message):
 
     @_builtins.property
     def documents(self) -> _containers.RepeatedCompositeFieldContainer[Global___DocumentDigest]: ...
+    @_builtins.property
+    def restoring(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the writer ids of the restores of the document that are in progress on this node"""
+
     def __init__(
         self,
         *,
@@ -1158,10 +1163,11 @@ class CompareContextsReply(_message.Message):
         documents: _abc.Iterable[Global___DocumentDigest] | None = ...,
         more: _builtins.bool = ...,
         seal: _builtins.int = ...,
+        restoring: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["documents", b"documents", "more", b"more", "ranges", b"ranges", "seal", b"seal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["documents", b"documents", "more", b"more", "ranges", b"ranges", "restoring", b"restoring", "seal", b"seal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

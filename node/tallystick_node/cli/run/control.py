@@ -147,19 +147,24 @@ async def _ended(handle: RunHandle[JSON]) -> RunInfo:
 @AGENT
 @RUN_ID
 @click.option("--force", is_flag=True, help="End the runs at once, without their workers. Nothing is cleaned up.")
+@click.option(
+    "--descendants",
+    is_flag=True,
+    help="Cancel all open descendants, also planned ones and those of a run that has ended.",
+)
 @connection_options
-def cancel(connection: Connection, name: str, run_id: str, *, force: bool) -> None:
+def cancel(connection: Connection, name: str, run_id: str, *, force: bool, descendants: bool) -> None:
     """Cancel a run and its children.
 
     A queued run ends at once. A run that has begun ends when a worker has executed its cleanup code.
     """
-    asyncio.run(_cancel(connection, name, run_id, force=force))
+    asyncio.run(_cancel(connection, name, run_id, force=force, descendants=descendants))
 
 
-async def _cancel(connection: Connection, name: str, run_id: str, *, force: bool) -> None:
+async def _cancel(connection: Connection, name: str, run_id: str, *, force: bool, descendants: bool) -> None:
     async with connection.open() as client:
         handle = client.agent(name).get_run(run_id)
-        await handle.cancel(force=force)
+        await handle.cancel(force=force, descendants=descendants)
         run = await _report(connection, handle)
     if run is not None and not run.status.has_ended and not connection.as_json:
         click.echo("It ends when a worker has run its cleanup. --force ends it without a worker.")

@@ -40,6 +40,7 @@ from tallystick_node.peers.tcp import TCPDialler
 
 _DIFFS: Final = 2
 """Diffs to wait for, since the first one may have been on its way before it was asked for."""
+_RESTORE_PAUSE_S: Final = 0.05
 
 
 class _Peer:
@@ -60,6 +61,7 @@ class ContextExchange:
     Attributes:
         coverage: how much of other nodes' logs is stored here; used by the hub.
         counters: counts of data received from other nodes.
+        restoring: is `DocumentService.restoring`.
 
     Args:
         dependencies: objects shared by all links.
@@ -74,6 +76,7 @@ class ContextExchange:
         self._credentials = credentials
         self._rng = random.Random(dependencies.host.random_bytes(16))
         self._peers: dict[str, _Peer] = {}
+        self.restoring: Sequence[tuple[bytes, int]] = ()
         self._tasks = LongLivedTasks()
         self._worker = dependencies.worker_of()
         self.coverage: Final = Coverage(self._ask, dependencies.worker_of)
@@ -142,8 +145,10 @@ class ContextExchange:
         """Answer a comparison request for this node. Raises as `DocumentWorker.ask`."""
         ranges = worker_pb2.Ranges(compare=request)
         seal = self._dependencies.seal_of(request.guid) if request.guid else 0
+        restoring = {writer for guid, writer in self.restoring if guid == request.guid}
         reply = (await self._dependencies.documents.ask(request.guid, worker_pb2.Request(ranges=ranges))).ranges
         reply.seal = seal  # read before the request, so the compared content has all edits merged until then
+        reply.restoring.extend(sorted(restoring))
         return reply
 
     async def compare(self, node_id: str, request: peer_pb2.CompareContextsRequest) -> peer_pb2.CompareContextsReply:
@@ -159,15 +164,22 @@ class ContextExchange:
             raise Unavailable(f"node {node_id} is not a known member", reason=Reason.UNREACHABLE)
         return await peer.compare(request)
 
-    async def fetch_document(self, document: ContextId, within_s: float) -> list[str]:
-        """Fetch the edits of a document that any member has now. Return the members of which that was not possible."""
+    async def fetch_document(self, document: ContextId, within_s: float, writer: int = 0) -> list[str]:
+        """Fetch the edits of a document that any member has now. Return the members of which that was not possible.
+
+        `writer` identifies a restore. If two nodes work on the same one, the node with the higher id gives way.
+        """
         request = peer_pb2.CompareContextsRequest(guid=document.guid)
         ours = (await self.compare_own(request)).documents
 
         async def fetch_from(peer_id: str) -> bool:
             try:
                 async with asyncio.timeout(within_s):
-                    theirs = (await self.compare(peer_id, request)).documents
+                    while writer in (reply := await self.compare(peer_id, request)).restoring:
+                        if peer_id < self._dependencies.local.node_id:
+                            return False
+                        await asyncio.sleep(_RESTORE_PAUSE_S)
+                    theirs = reply.documents
                     if theirs and theirs[0].id.epoch != document.epoch:
                         return False
                     for _ in range(_DIFFS if theirs and theirs != ours else 0):

@@ -66,9 +66,10 @@ class DocumentService:
 
     Attributes:
         fetch_from_members: is `ContextExchange.fetch_document` once the replication exists.
+        restoring: the document and the writer id of each restore in progress.
     """
 
-    fetch_from_members: Callable[[ContextId, float], Awaitable[list[str]]]
+    fetch_from_members: Callable[[ContextId, float, int], Awaitable[list[str]]]
 
     def __init__(self, registry: ContextRegistry, hub: DocumentHub, version: Callable[[], int]) -> None:
         self._registry = registry
@@ -84,6 +85,7 @@ class DocumentService:
             self.is_upgraded,
             lambda: version() >= Since.EXACT_CONVERSION,
         )
+        self.restoring: Final[list[tuple[bytes, int]]] = []
         self.connections = Connections()
         self._present = Connections()
         hub.admit = self.following.check_merge
@@ -363,14 +365,19 @@ class DocumentService:
             restore.at.CopyFrom(request.at)
         document = ContextId(record.guid, record.epoch)
         unanswered: list[str] = []
-        if request.may_repeat and restore.draws_writer:
-            unanswered = await self.fetch_from_members(document, caller.timeout_s / 2)
-            restore.only_looks_up = bool(unanswered)
-        done = await self._hub.restore(document, restore)
+        self.restoring.append((record.guid, request.writer))
+        try:
+            if request.may_repeat and restore.draws_writer:
+                unanswered = await self.fetch_from_members(document, caller.timeout_s / 2, request.writer)
+                restore.only_looks_up = bool(unanswered)
+            done = await self._hub.restore(document, restore)
+        finally:
+            self.restoring.remove((record.guid, request.writer))
         if unanswered and not done.changed:
             raise Unavailable(
                 f"an earlier restore with this idempotency key may be stored on {', '.join(unanswered)}, which did not "
-                "answer: try again when all nodes are in reach, or check the content and restore without a key",
+                "answer or is still at work on it: try again when all nodes are in reach, or check the content and "
+                "restore without a key",
                 reason=Reason.BEHIND,
             )
         try:

@@ -11,6 +11,7 @@ import orjson
 from tallystick.errors import Invalid
 from tallystick_node.core import checks, limits
 from tallystick_node.core.types import Applied, Target
+from tallystick_node.core.workflows.lineage import ancestors
 from tallystick_node.core.workflows.records import (
     OutputEvent,
     OutputKind,
@@ -29,7 +30,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class AddOutput:
-    """Add events to the output of a running run. `batch` counts these commands in an epoch, and identifies a retry."""
+    """Add events to the output of a running run. `batch` counts these commands in an epoch, and identifies a retry.
+
+    `read_seq` is a state that the run has read, plus 1. Retention keeps that state while the run is open.
+    """
 
     time_unix_ms: int
     target: Target
@@ -37,6 +41,7 @@ class AddOutput:
     epoch: int
     batch: int
     events: tuple[OutputEvent, ...]
+    read_seq: int = 0
 
     def check(self) -> None:
         check_agent(self.target)
@@ -52,6 +57,8 @@ class AddOutput:
 
 def add(tables: Tables, command: AddOutput) -> Applied:
     rows, run = tables.workflows, running_run(tables, command.target, command.number, command.epoch)
+    if 0 < command.read_seq <= run.first_seq:
+        rows.save_run(run := run._replace(first_seq=command.read_seq - 1))
     if command.batch <= run.batch:
         return Applied(RunsResult(replayed=True))
     seq, size_bytes, used = run.outputs, run.output_bytes, list[bytes]()
@@ -84,17 +91,13 @@ def _add_usage(rows: WorkflowTables, first: RunRecord, used: list[bytes]) -> Non
             if name in names or len(names) < limits.USAGE_NAMES:
                 names.add(name)
                 figures[name] = figures.get(name, 0) + amount
-    run: RunRecord | None = first
-    for _ in range(limits.USAGE_ANCESTORS + 1):
-        if run is None or run.namespace != first.namespace:
-            return
+    for run in (first, *ancestors(rows, first)):
         sums = orjson.loads(run.usage)
         for name, amount in figures.items():
             total = sums.get(name, 0) + amount
             if (name in sums or len(sums) < limits.USAGE_NAMES) and math.isfinite(total):
                 sums[name] = total if abs(total) < limits.RUN_NUMBER_MAX else float(total)
         rows.save_run(run._replace(usage=orjson.dumps(sums)))
-        run = rows.run_numbered(run.parent)
 
 
 def _check_usage(text: bytes) -> None:

@@ -61,7 +61,7 @@ class RunRecord(NamedTuple):
         claims: how often it was claimed.
         recoveries: how often its lease has ended while it was running.
         fruitless: how many of those have come since it last completed a step.
-        first_seq: where the agent's log ended at the first claim. The run reads no older state.
+        first_seq: where the agent's log ended at the first claim, or an older state that the run has read.
         read_seq: for a failed run, the oldest state that it has read, plus 1; 0 if it has read none.
         last_seq: where the agent's log ended when the run ended.
         outputs, output_bytes: the number of its last output event, and the size of them all.
@@ -136,6 +136,22 @@ class Wait(NamedTuple):
     name: str
 
 
+class Mark(enum.IntEnum):
+    """Numbers that only some runs have. They are stored like waits, and these values are part of the stored format.
+
+    No run has a mark before peer version 1.8, so a rule that depends on one never applies to older entries.
+    """
+
+    AT = 16
+    """The time for which it was planned."""
+    RESERVED = 17
+    """A caller of `Agent.run` wants to execute it. The number is the run's `claims` when that caller came."""
+    ANCESTORS = 18
+    """The runs that get its usage."""
+    DESCENDANT = 19
+    """One for each child that has children. A run inherits those of a descendant that is removed."""
+
+
 class OutputKind(enum.IntEnum):
     """The kinds of output events. The numbers are part of the stored format and of the wire format."""
 
@@ -188,6 +204,15 @@ class Schedule(NamedTuple):
     last_run: int = 0
 
 
+class Reach(enum.IntEnum):
+    """Which of the descendants that are planned for later a cancel reaches. The numbers are stored."""
+
+    NO_PLANNED = -1
+    OWN_PLANNED = 0
+    """Those that aren't behind a run that has ended."""
+    ALL = 1
+
+
 class PendingCancel(NamedTuple):
     """A cancel that has yet to reach the children of a run whose numbers are above `after` and at most `upto`."""
 
@@ -196,6 +221,7 @@ class PendingCancel(NamedTuple):
     is_forced: bool
     after: int
     upto: int
+    reach: Reach = Reach.OWN_PLANNED
 
 
 class WorkflowEvent(NamedTuple):
@@ -211,12 +237,16 @@ class WorkflowEvent(NamedTuple):
 
 
 class Work(NamedTuple):
-    """Selects what a worker executes: these workflows, of the agent with a name, or else of those with a prefix."""
+    """Selects what a worker executes: these workflows, of the agent with a name, or else of those with a prefix.
+
+    `run` is the number of the only run that a caller of `Agent.run` executes, or 0.
+    """
 
     namespace: str
     workflows: Sequence[str]
     prefix: str
     agent: str
+    run: int = 0
 
     def covers(self, run: RunRecord) -> bool:
         """Return whether the run belongs to one of these agents, for which the worker's rights were checked."""
@@ -265,8 +295,11 @@ class WorkflowTables(Protocol):
 
     def run_with_token(self, token: str) -> RunRecord | None: ...
 
-    def newest_like(self, target: Target, fingerprint: bytes) -> RunRecord | None:
-        """Return the oldest unended run of an agent with this fingerprint, or else the newest ended one."""
+    def newest_like(self, target: Target, fingerprint: bytes, due_unix_ms: int | None = None) -> RunRecord | None:
+        """Return the oldest unended run of an agent with this fingerprint, or else the newest ended one.
+
+        Runs that are planned for a time after `due_unix_ms` are left out.
+        """
         ...
 
     def unended(self, target: Target, limit: int) -> Sequence[RunRecord]:
@@ -287,19 +320,48 @@ class WorkflowTables(Protocol):
         """Return the run of an agent that has a `ready_unix_ms`."""
         ...
 
-    def ready(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[RunRecord]:
-        """Return the runs that can be claimed, with timers up to a time; those that are ready longest first."""
+    def ready(self, work: Work, until_unix_ms: int, limit: int, now_unix_ms: int = 0) -> Sequence[RunRecord]:
+        """Return the runs that can be claimed, with timers up to a time; those that are ready longest first.
+
+        `now_unix_ms` decides which reservations have run out.
+        """
         ...
 
     def claimed(self, work: Work, holder: str, claim: str) -> Sequence[RunRecord]:
         """Return the running runs that a request has claimed."""
         ...
 
+    def recovered_of(self, work: Work, holder: str) -> Sequence[RunRecord]:
+        """Return the runs that a worker executes, and that have been recovered since they last completed a step."""
+        ...
+
+    def is_busy(self, holder: str) -> bool:
+        """Return whether a worker executes any run."""
+        ...
+
+    def note_lost_worker(self, run: RunRecord, *, has_expired: bool) -> None:
+        """Remember for the node's log that the lease of a running run has ended. This is no part of the state."""
+        ...
+
+    def mark(self, number: int, kind: Mark) -> Sequence[int]: ...
+
+    def save_mark(self, run: RunRecord, kind: Mark, numbers: Sequence[int]) -> None:
+        """Replace a mark of a run, or remove it if there are no numbers."""
+        ...
+
+    def link_to_ancestor(self, run: RunRecord) -> None:
+        """Make a run a `Mark.DESCENDANT` of its nearest ancestor that is still stored."""
+        ...
+
+    def linked_descendants(self, number: int, after: int, upto: int, limit: int) -> Sequence[int]:
+        """Return a run's lowest marks of the kind `DESCENDANT` in a range. Those runs may have been removed."""
+        ...
+
     def unended_children(self, parent: int, after: int, upto: int, limit: int) -> Sequence[int]:
         """Return the lowest numbers of a run's unended children that are above `after` and at most `upto`."""
         ...
 
-    def first_pending_cancel(self) -> PendingCancel | None: ...
+    def first_pending_cancel(self, parent: int = 0) -> PendingCancel | None: ...
 
     def save_pending_cancel(self, pending: PendingCancel) -> None: ...
 
@@ -313,8 +375,14 @@ class WorkflowTables(Protocol):
 
     def remove_pending_wake(self, number: int) -> None: ...
 
-    def ended(self, before_unix_ms: int, limit: int, *, with_output: bool = False) -> Sequence[RunRecord]:
-        """Return runs that ended before a time, the oldest first."""
+    def ended(
+        self, before_unix_ms: int, limit: int, *, with_output: bool = False, keeps_needed: bool = False
+    ) -> Sequence[RunRecord]:
+        """Return runs that ended before a time, the oldest first.
+
+        `keeps_needed` leaves out the output of failed runs, the children of open and failed runs, and the first run
+        of a chain that goes on.
+        """
         ...
 
     def save_run(self, run: RunRecord) -> None: ...

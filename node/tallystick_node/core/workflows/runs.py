@@ -24,10 +24,13 @@ from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseEvent, R
 from tallystick_node.core.logs import DeleteAgent, DeletedEvent, MutationEvent, ensure_log, remove_agent
 from tallystick_node.core.steps import StepResult
 from tallystick_node.core.types import MAIN, Applied, LogRecord, Target
+from tallystick_node.core.workflows import lineage, suspects
 from tallystick_node.core.workflows.records import (
     NEVER,
     Cancel,
+    Mark,
     PendingCancel,
+    Reach,
     RunRecord,
     RunStatus,
     Text,
@@ -69,6 +72,8 @@ class StartRun:
         continues: return the unended run with these arguments instead, or retry the newest one if it has failed.
         inherits_cancel: the code of the parent has not got a cancel yet, so one that is stored reaches this run too.
         fingerprint: identifies the run, if `arguments` has further keys that don't.
+        has_marks: the run may get marks, and the token of a child follows from that of its parent.
+        reserves: the caller executes the run itself, so workers leave it alone for some time whenever it is ready.
     """
 
     time_unix_ms: int
@@ -84,6 +89,8 @@ class StartRun:
     actor: str = ""
     inherits_cancel: bool = False
     fingerprint: bytes = b""
+    has_marks: bool = False
+    reserves: bool = False
 
     def check(self) -> None:
         check_agent(self.target)
@@ -102,7 +109,7 @@ class ClaimRuns:
     no timer fires and no time limit begins. `is_repeated`: an earlier attempt may still be on its way. Nobody waits for
     its answer, so the runs that it claimed would be idle until their leases end, and would count a recovery.
     `max_delay_ms`: how long this command can have been on its way. It may get a run that became ready meanwhile, whose
-    time limit then counts from that moment.
+    time limit then counts from that moment. `run` is as in `Work`. `isolates`: the rules of `suspects.py` apply.
     """
 
     time_unix_ms: int
@@ -119,6 +126,8 @@ class ClaimRuns:
     ignores_time: bool = False
     is_repeated: bool = False
     max_delay_ms: int = 0
+    run: int = 0
+    isolates: bool = False
 
     @property
     def until_unix_ms(self) -> int:
@@ -130,6 +139,7 @@ class ClaimRuns:
             0, Target(self.namespace, self.agent or self.prefix or MAIN), self.holder, self.ttl_ms, self.actor
         ).check()
         check_label("claim", self.claim)
+        check_numbers(run=self.run)
         checks.check_number("limit", self.limit, limits.RUNS_CLAIMED)
         checks.check_count("workflows", len(self.workflows), limits.WORKFLOWS)
         for name in self.workflows:
@@ -202,13 +212,17 @@ class EndRun:
 
 @dataclass(frozen=True, slots=True)
 class CancelRun:
-    """Cancel a run and its children. With `is_forced` they end at once, and their code gets no chance to clean up."""
+    """Cancel a run and its children. With `is_forced` they end at once, and their code gets no chance to clean up.
+
+    `descendants`: it reaches all open descendants, also planned ones and those of a run that has ended.
+    """
 
     time_unix_ms: int
     target: Target
     id: str
     is_forced: bool = False
     actor: str = ""
+    descendants: bool = False
 
     def check(self) -> None:
         check_agent(self.target)
@@ -257,6 +271,7 @@ class RemoveEndedRuns:
     time_unix_ms: int
     runs_before_unix_ms: int
     output_before_unix_ms: int
+    keeps_needed: bool = False
 
     def check(self) -> None:
         """Only a node makes this command."""
@@ -304,14 +319,16 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     events = create_agent(tables, target, now, command.actor, command.id)
     events += _cancel(tables, in_the_way, Cancel.INTERRUPTED, now, is_forced=False)
     number = rows.next_number()
+    parent = rows.run_numbered(command.parent) if command.has_marks else None
+    # After a restore, a child that is started again keeps its effect keys. The time gives any other run new ones.
+    origin = f"{number} {now} {command.id}" if parent is None else f"{parent.token}\n{target.agent}\n{command.id}"
     run = RunRecord(
         number=number,
         namespace=target.namespace,
         agent=target.agent,
         id=command.id,
         workflow=command.workflow,
-        # With the time in it, a restored store gives no new run the effect keys of a run that it has lost.
-        token=hashlib.sha256(f"{number} {now} {command.id}".encode()).hexdigest()[:_TOKEN_CHARS],
+        token=hashlib.sha256(origin.encode()).hexdigest()[:_TOKEN_CHARS],
         fingerprint=fingerprint,
         actor=command.actor,
         created_unix_ms=now,
@@ -325,8 +342,14 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     is_next = not rows.unended(target, 1) and (lease is None or not lease.is_held)
     rows.save_run(run._replace(ready_unix_ms=run.due_unix_ms) if is_next else run)
     _save_text(tables, run, Text.ARGUMENTS, command.arguments, now)
+    if parent is not None:
+        lineage.add_child(rows, parent, run)
+    if command.has_marks and command.at_unix_ms:
+        rows.save_mark(run, Mark.AT, [command.at_unix_ms])
+    if command.reserves:
+        rows.save_mark(run, Mark.RESERVED, [0])
     if not is_next:
-        _update_queue(tables, target)
+        _update_queue(tables, target, now)
     if inherited:
         events += _cancel(tables, [run], inherited, now, is_forced=False)
     return _result(tables, run, events)
@@ -334,7 +357,7 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
 
 def claim(tables: Tables, command: ClaimRuns) -> Applied:
     rows, now = tables.workflows, command.time_unix_ms
-    work = Work(command.namespace, command.workflows, command.prefix, command.agent)
+    work = Work(command.namespace, command.workflows, command.prefix, command.agent, command.run)
     subject = ("claim", work.namespace, work.prefix, work.agent, command.holder)
     is_first = is_first_attempt(tables, command.claim, subject)
     if is_first and command.is_repeated:  # A receipt for each claim would soon push those of other requests out.
@@ -346,8 +369,12 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
     limit = 0 if rows.is_paused else max(0, min(command.limit, limits.LEASES_HELD - tables.leases.held_count))
     events: list[Event] = []
     until_unix_ms = command.until_unix_ms
-    ready = rows.ready(work, until_unix_ms, limit)
+    ready = rows.ready(work, until_unix_ms, limit, now)
+    if command.isolates:
+        ready = suspects.admit(tables, work, command.holder, ready, now)
     for run in ready:
+        if not work.run:
+            rows.save_mark(run, Mark.RESERVED, ())
         events += leases.acquire_lease(
             tables, AcquireLease(now, run.target, command.holder, command.ttl_ms, command.actor)
         ).events
@@ -423,8 +450,9 @@ def end(tables: Tables, command: EndRun) -> Applied:
 
 def cancel(tables: Tables, command: CancelRun) -> Applied:
     run, now = find_run(tables, command.target, command.id), command.time_unix_ms
-    why = Cancel.TIMEOUT if 0 < run.deadline_unix_ms <= now else Cancel.REQUESTED
-    return _result(tables, run, _cancel(tables, [run], why, now, is_forced=command.is_forced))
+    why = Cancel.TIMEOUT if 0 < run.deadline_unix_ms <= now and not run.status.has_ended else Cancel.REQUESTED
+    reach = Reach.ALL if command.descendants else Reach.OWN_PLANNED
+    return _result(tables, run, _cancel(tables, [run], why, now, is_forced=command.is_forced, reach=reach))
 
 
 def pass_on_changes(tables: Tables, command: PassOnChanges) -> Applied:
@@ -460,7 +488,7 @@ def retry(tables: Tables, command: RetryRun) -> Applied:
     due_unix_ms = _end_of_queue(tables, run.target, now)
     run = run._replace(status=RunStatus.QUEUED, due_unix_ms=due_unix_ms, ended_unix_ms=0, deadline_unix_ms=0)
     tables.workflows.save_run(run._replace(retries=run.retries + 1, fruitless=0, has_timer=False))
-    _update_queue(tables, run.target)
+    _update_queue(tables, run.target, now)
     has_later_writes = log is not None and log.seq > run.last_seq
     return Applied(RunsResult((find_run(tables, run.target, run.id),), has_later_writes=has_later_writes))
 
@@ -475,11 +503,14 @@ def resume(tables: Tables, _command: ResumeRuns) -> Applied:
 def remove_ended(tables: Tables, command: RemoveEndedRuns) -> Applied:
     rows, now, most = tables.workflows, command.time_unix_ms, limits.RUNS_REMOVED_AT_ONCE
     events: list[Event] = []
-    for run in _removable(rows.ended(command.output_before_unix_ms, most, with_output=True)):
+    keeps = command.keeps_needed
+    if keeps and rows.first_pending_cancel():  # It may be on its way through runs that have ended.
+        return Applied(RunsResult())
+    for run in _removable(rows.ended(command.output_before_unix_ms, most, with_output=True, keeps_needed=keeps)):
         refer_to_payloads(tables, run.target, _OF_OUTPUT + run.number, now)
         rows.remove_output(run.number)
         rows.save_run(run._replace(output_bytes=0))
-    for run in _removable(rows.ended(command.runs_before_unix_ms, most)):
+    for run in _removable(rows.ended(command.runs_before_unix_ms, most, keeps_needed=keeps)):
         events += _withdraw_questions(tables, run, now)
         for number in (run.number, _OF_OUTPUT + run.number):
             refer_to_payloads(tables, run.target, number, now)
@@ -595,7 +626,7 @@ def _add_references(tables: Tables, log: LogRecord, number: int, now: int, ids: 
 def _continue(tables: Tables, command: StartRun, fingerprint: bytes) -> Applied | None:
     """Continue the run with the arguments of a start. Return None if a new run is needed."""
     rows = tables.workflows
-    like = rows.newest_like(command.target, fingerprint)
+    like = rows.newest_like(command.target, fingerprint, command.time_unix_ms if command.has_marks else None)
     if like is None:
         return None
     if like.continued_by == command.id:  # It may have ended since the first attempt, and must not be executed again.
@@ -606,7 +637,11 @@ def _continue(tables: Tables, command: StartRun, fingerprint: bytes) -> Applied 
         return None
     else:
         applied = Applied(RunsResult((like,), replayed=True))
-    rows.save_run(find_run(tables, like.target, like.id)._replace(continued_by=command.id))
+    run = find_run(tables, like.target, like.id)._replace(continued_by=command.id)
+    if command.reserves:
+        rows.save_mark(run, Mark.RESERVED, [run.claims])
+        run = run._replace(ready_unix_ms=run.ready_unix_ms and max(run.ready_unix_ms, command.time_unix_ms))
+    rows.save_run(run)
     return applied
 
 
@@ -639,7 +674,11 @@ def _save_text(tables: Tables, run: RunRecord, which: Text, text: bytes, now: in
 
 def _due_runs(tables: Tables, target: Target, now: int) -> list[RunRecord]:
     unended = tables.workflows.unended(target, limits.QUEUED_RUNS)
-    return [run for run in unended if run.has_turn or not run.has_timer or run.due_unix_ms <= now]
+    return [run for run in unended if not _is_planned(run, now)]
+
+
+def _is_planned(run: RunRecord, now: int) -> bool:
+    return run.has_timer and not run.has_turn and run.due_unix_ms > now
 
 
 def _end_of_queue(tables: Tables, target: Target, now: int) -> int:
@@ -656,7 +695,7 @@ def _check_queue_has_room(tables: Tables, target: Target) -> None:
         )
 
 
-def _update_queue(tables: Tables, target: Target) -> None:
+def _update_queue(tables: Tables, target: Target, now: int) -> None:
     """Give `ready_unix_ms` to the first run of an agent's queue, and take it from any other."""
     rows = tables.workflows
     first = next(iter(rows.unended(target, 1)), None)
@@ -665,6 +704,8 @@ def _update_queue(tables: Tables, target: Target) -> None:
     if first is not None:
         lease = tables.leases.lease(target)
         ready_unix_ms = 0 if lease is not None and lease.is_held else first.due_unix_ms
+        if ready_unix_ms and rows.mark(first.number, Mark.RESERVED):  # The reservation counts from this time.
+            ready_unix_ms = max(ready_unix_ms, min(first.ready_unix_ms or now, now))
         if ready_unix_ms != first.ready_unix_ms:
             rows.save_run(first._replace(ready_unix_ms=ready_unix_ms))
 
@@ -672,7 +713,7 @@ def _update_queue(tables: Tables, target: Target) -> None:
 def _make_due(tables: Tables, run: RunRecord, now: int) -> None:
     tables.workflows.save_waits(run, ())
     tables.workflows.save_run(run._replace(status=RunStatus.QUEUED, due_unix_ms=now, has_timer=False))
-    _update_queue(tables, run.target)
+    _update_queue(tables, run.target, now)
 
 
 def _wake_waiters(tables: Tables, namespace: str, number: int, now: int) -> None:
@@ -693,9 +734,13 @@ def _follow_lease(tables: Tables, event: LeaseEvent, now: int) -> list[Event]:
     if run is None:
         return []
     if event.change is LeaseChange.ACQUIRED or (run.status, run.epoch) != (RunStatus.RUNNING, event.epoch):
-        _update_queue(tables, event.target)
+        _update_queue(tables, event.target, now)
         return []
     run = run._replace(recoveries=run.recoveries + 1, fruitless=run.fruitless + 1)
+    rows = tables.workflows
+    rows.note_lost_worker(run, has_expired=event.change is LeaseChange.EXPIRED)
+    if run.claims not in rows.mark(run.number, Mark.RESERVED):  # Otherwise a new caller already waits for it.
+        rows.save_mark(run, Mark.RESERVED, ())
     if run.fruitless <= run.max_recoveries:
         _make_due(tables, run, now)
         return []
@@ -737,18 +782,50 @@ def _check_no_circle(tables: Tables, run: RunRecord, awaited: int, seen: set[int
         seen |= before
 
 
-def _cancel(tables: Tables, runs: Collection[RunRecord], why: Cancel, now: int, *, is_forced: bool) -> list[Event]:
-    events = [event for run in runs for event in _cancel_one(tables, run.number, why, now, is_forced=is_forced)]
+def _cancel(
+    tables: Tables,
+    runs: Collection[RunRecord],
+    why: Cancel,
+    now: int,
+    *,
+    is_forced: bool,
+    reach: Reach = Reach.OWN_PLANNED,
+) -> list[Event]:
+    events: list[Event] = []
+    for run in runs:
+        if reach is Reach.ALL or not run.status.has_ended:
+            events += _cancel_one(tables, run.number, PendingCancel(run.parent, why, is_forced, 0, 0, reach), now)
     return events + _cancel_children(tables, now) if runs else events
 
 
-def _cancel_one(tables: Tables, number: int, why: Cancel, now: int, *, is_forced: bool) -> list[Event]:
-    rows = tables.workflows
+def _below(tables: Tables, pending: PendingCancel, limit: int) -> list[int]:
+    """Return the next runs that a cancel reaches or passes through."""
+    rows, span = tables.workflows, (pending.parent, pending.after, pending.upto, limit)
+    return sorted({*rows.unended_children(*span), *rows.linked_descendants(*span)})[:limit]
+
+
+def _pass_down(tables: Tables, pending: PendingCancel) -> None:
+    if not _below(tables, pending, 1):
+        return
+    earlier = tables.workflows.first_pending_cancel(pending.parent)
+    if earlier is not None and {earlier.reach, pending.reach} != {Reach.OWN_PLANNED}:  # It must not get weaker.
+        is_forced = earlier.is_forced or pending.is_forced
+        pending = pending._replace(is_forced=is_forced, reach=max(earlier.reach, pending.reach))
+    tables.workflows.save_pending_cancel(pending)
+
+
+def _cancel_one(tables: Tables, number: int, above: PendingCancel, now: int) -> list[Event]:
+    rows, why, is_forced, reach = tables.workflows, above.why, above.is_forced, above.reach
     run = rows.run_numbered(number)
-    if run is None or run.status.has_ended or (run.cancel and run.has_turn and not is_forced):
+    if reach is not Reach.ALL:
+        if run is None or run.status.has_ended or run.parent != above.parent:
+            reach = Reach.NO_PLANNED
+        if run is not None and run.cancel and run.has_turn and not is_forced:
+            return []
+    # The children that its cleanup starts get higher numbers.
+    _pass_down(tables, PendingCancel(number, why, is_forced, 0, rows.last_number, reach))
+    if run is None or run.status.has_ended or (reach is Reach.NO_PLANNED and _is_planned(run, now)):
         return []
-    if rows.unended_children(number, 0, rows.last_number, 1):  # Those that its cleanup starts get higher numbers.
-        rows.save_pending_cancel(PendingCancel(number, why, is_forced, 0, rows.last_number))
     run = run._replace(cancel=run.cancel or why)
     if is_forced or not run.has_turn:
         return _end(tables, run, RunStatus.CANCELLED, b"null", now, "")
@@ -764,13 +841,13 @@ def _cancel_children(tables: Tables, now: int) -> list[Event]:
     rows, left = tables.workflows, limits.RUNS_CANCELLED_AT_ONCE
     events: list[Event] = []
     while left and (pending := rows.first_pending_cancel()) is not None:
-        children = rows.unended_children(pending.parent, pending.after, pending.upto, left)
+        children = _below(tables, pending, left)
         if len(children) == left:
             rows.save_pending_cancel(pending._replace(after=children[-1]))
         else:
             rows.remove_pending_cancel(pending)
         for number in children:
-            events += _cancel_one(tables, number, pending.why, now, is_forced=pending.is_forced)
+            events += _cancel_one(tables, number, pending, now)
         left -= max(1, len(children))
     return events
 
@@ -784,6 +861,7 @@ def _end(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, now: 
         run._replace(status=status, has_turn=False, ready_unix_ms=0, ended_unix_ms=now, last_seq=log.seq if log else 0)
     )
     _save_text(tables, run, Text.RESULT, result, now)
+    rows.save_mark(run, Mark.RESERVED, ())
     events = _release(tables, run, now, actor)
     if status is not RunStatus.FAILED:  # A retry still needs the answers.
         events += _withdraw_questions(tables, run, now, waits)
@@ -796,7 +874,7 @@ def _release(tables: Tables, run: RunRecord, now: int, actor: str) -> list[Event
     lease = tables.leases.lease(run.target)
     is_held = lease is not None and lease.is_held and lease.epoch == run.epoch
     events = leases.release_lease(tables, ReleaseLease(now, run.target, run.epoch, actor)).events if is_held else ()
-    _update_queue(tables, run.target)
+    _update_queue(tables, run.target, now)
     return list(events)
 
 

@@ -8,17 +8,21 @@ format 4 for as long as an older node may have to read a copy of it.
 from __future__ import annotations
 
 import hashlib
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any, Final, NamedTuple
 
+from tallystick_node.core.limits import RUN_RESERVED_MS
 from tallystick_node.core.types import Target
 from tallystick_node.core.workflows.records import (
     Cancel,
+    Mark,
     Message,
     OutputEvent,
     OutputKind,
     PendingCancel,
+    Reach,
     RunRecord,
     RunStatus,
     Schedule,
@@ -105,6 +109,18 @@ _OF_AGENTS: Final = ("runs", "messages", "schedules")
 _AGENT: Final = "namespace = ? AND agent = ?"
 _IN_QUEUE: Final = f"INDEXED BY runs_in_queue WHERE {_AGENT} AND status < 4"
 _OF_HOLDER: Final = "INDEXED BY runs_by_holder WHERE status = 2 AND holder = ?"
+_WAITS: Final = f"run = ? AND kind < {min(Mark)}"
+_LINKS: Final = f"kind = {Mark.DESCENDANT}"
+_OPEN_CHILD: Final = (
+    "SELECT 1 FROM runs AS child INDEXED BY runs_by_parent WHERE child.status < 4 AND child.parent > 0 AND child.parent"
+)
+_IS_NEEDED: Final = f"""CASE WHEN parent > 0
+    THEN EXISTS (SELECT 1 FROM runs AS above WHERE above.number = runs.parent AND above.status NOT IN (4, 6))
+    ELSE EXISTS ({_OPEN_CHILD} = runs.number) OR EXISTS (
+        SELECT 1 FROM run_waits WHERE run = runs.number AND {_LINKS} AND (
+            EXISTS (SELECT 1 FROM runs AS below WHERE below.number = CAST(name AS INTEGER))
+            OR EXISTS ({_OPEN_CHILD} = CAST(name AS INTEGER)))) END"""
+_LOSSES_KEPT: Final = 10_000
 _DECODED_KEPT: Final = 256
 _CHANGED_KEPT: Final = 10_000
 """Beyond this many changed agents that nobody has asked for, all count as changed."""
@@ -123,6 +139,7 @@ class _Timed(NamedTuple):
     which: str
     by_time: str
     by_agent: str
+    values: tuple[int, ...] = ()
 
 
 _QUEUED_RUNS: Final = _Timed(
@@ -156,6 +173,7 @@ class SqlWorkflowTables:
     Attributes:
         may_have_pending: whether cancels or wake-ups may be pending. It saves two queries after most changes, and
             whoever finds that there are none clears it.
+        lost_workers: the runs whose loss of a worker has yet to be logged, and whether their leases have expired.
     """
 
     def __init__(self, sql: SqliteConnection, flush: Callable[[], None]) -> None:
@@ -167,6 +185,7 @@ class SqlWorkflowTables:
         self._changed_agents: dict[Target, None] | None = {}
         self.exist = self.may_have_pending = False
         self.woken = 0
+        self.lost_workers: Final = deque[tuple[RunRecord, bool]](maxlen=_LOSSES_KEPT)
 
     def reset(self) -> None:
         """Load what is kept in memory from the database."""
@@ -175,6 +194,7 @@ class SqlWorkflowTables:
         self._counters = _Counters(*rows[0][1:]) if rows else _Counters()
         self.woken = 0
         self._changes.clear()
+        self.lost_workers.clear()
 
     def create(self) -> None:
         if not self.exist:
@@ -228,10 +248,12 @@ class SqlWorkflowTables:
     def run_with_token(self, token: str) -> RunRecord | None:
         return self._run("WHERE token = ?", token)
 
-    def newest_like(self, target: Target, fingerprint: bytes) -> RunRecord | None:
-        unended = self._run(f"{_IN_QUEUE} AND fingerprint = ? ORDER BY number LIMIT 1", *target[:2], fingerprint)
-        newest = f"INDEXED BY runs_by_arguments WHERE {_AGENT} AND fingerprint = ? ORDER BY number DESC LIMIT 1"
-        return unended or self._run(newest, *target[:2], fingerprint)
+    def newest_like(self, target: Target, fingerprint: bytes, due_unix_ms: int | None = None) -> RunRecord | None:
+        like = "fingerprint = ? AND (has_turn OR NOT has_timer OR due_unix_ms <= ?)"
+        values = (*target[:2], fingerprint, MAX_INTEGER if due_unix_ms is None else due_unix_ms)
+        unended = self._run(f"{_IN_QUEUE} AND {like} ORDER BY number LIMIT 1", *values)
+        newest = f"INDEXED BY runs_by_arguments WHERE {_AGENT} AND {like} ORDER BY number DESC LIMIT 1"
+        return unended or self._run(newest, *values)
 
     def unended(self, target: Target, limit: int) -> Sequence[RunRecord]:
         return self._runs(f"{_IN_QUEUE} ORDER BY has_turn DESC, due_unix_ms, number LIMIT ?", *target[:2], limit)
@@ -251,31 +273,55 @@ class SqlWorkflowTables:
             f"INDEXED BY runs_ready_by_agent WHERE {_AGENT} AND has_timer IN (0, 1) AND ready_unix_ms > 0", *target[:2]
         )
 
-    def ready(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[RunRecord]:
-        due = self._due(_QUEUED_RUNS, work, MAX_INTEGER, limit) + self._due(_TIMED_RUNS, work, until_unix_ms, limit)
+    def ready(self, work: Work, until_unix_ms: int, limit: int, now_unix_ms: int = 0) -> Sequence[RunRecord]:
+        queued, timed = self._runs_for(work, now_unix_ms)
+        due = self._due(queued, work, MAX_INTEGER, limit) + self._due(timed, work, until_unix_ms, limit)
         return [run for _, number in sorted(due)[:limit] for run in self._runs("WHERE number = ?", number)]
 
-    def first_due(self, work: Work, now_unix_ms: int) -> tuple[int, int] | None:
+    def first_due(self, work: Work, now_unix_ms: int, own_unix_ms: int = 0) -> tuple[int, int] | None:
         """Return the time and the number of a run or schedule that a worker can claim, now or else next.
 
         The time of a run without a timer is 0. A time after `now_unix_ms` may belong to an agent without the worker's
         prefix, so it only says when to look again. Finding the worker's own could mean passing all sleeping runs.
+        `own_unix_ms` is the time of this node, by which reservations run out even if cluster time is unknown.
         """
-        for _, number in self._due(_QUEUED_RUNS, work, MAX_INTEGER, 1):
+        queued, timed = self._runs_for(work, own_unix_ms)
+        first = self._first_due(work, now_unix_ms, queued, timed)
+        if queued.values and not work.run and (other := self._first_due(work, now_unix_ms, _QUEUED_RUNS, _TIMED_RUNS)):
+            again = max(other[0], own_unix_ms + RUN_RESERVED_MS // 10), other[1]  # It may be a reserved run.
+            return min(first or again, again)
+        return first
+
+    def _runs_for(self, work: Work, now_unix_ms: int) -> list[_Timed]:
+        """Select the queued and the timed runs that a worker may take."""
+        reserved = f"SELECT 1 FROM run_waits WHERE kind = {Mark.RESERVED}"
+        if work.run:
+            which, value = "number = ?", work.run
+        elif not work.agent and self._number(f"{reserved} AND namespace = ? LIMIT 1", work.namespace):
+            which = f"(ready_unix_ms <= ? OR NOT EXISTS ({reserved} AND run = number))"
+            value = now_unix_ms - RUN_RESERVED_MS
+        else:
+            return [_QUEUED_RUNS, _TIMED_RUNS]
+        return [
+            each._replace(which=f"{each.which} AND {which}", values=(value,)) for each in (_QUEUED_RUNS, _TIMED_RUNS)
+        ]
+
+    def _first_due(self, work: Work, now_unix_ms: int, queued: _Timed, timed: _Timed) -> tuple[int, int] | None:
+        for _, number in self._due(queued, work, MAX_INTEGER, 1):
             return 0, number
-        kinds = (_TIMED_RUNS, _DUE_SCHEDULES)
+        kinds = [timed] if work.run else [timed, _DUE_SCHEDULES]
         if work.agent or not work.prefix:
             return min([each for kind in kinds for each in self._due(kind, work, MAX_INTEGER, 1)], default=None)
         if due := [each for kind in kinds for each in self._due(kind, work, now_unix_ms, 1)]:
             return min(due)
         later = [
             row
-            for time, which, by_time, _ in (kinds if self.exist else ())
+            for time, which, by_time, _, values in (kinds if self.exist else ())
             for workflow in work.workflows
             for row in self._sql.rows(
                 f"SELECT {time}, number FROM {by_time} WHERE namespace = ? AND workflow = ? AND {time} > ?"
                 f" AND {which} ORDER BY {time} LIMIT 1",
-                (work.namespace, workflow, now_unix_ms),
+                (work.namespace, workflow, now_unix_ms, *values),
             )
         ]
         return min([(time, number) for time, number in later], default=None)
@@ -286,6 +332,15 @@ class SqlWorkflowTables:
     def cancelled_of(self, work: Work, holder: str) -> Sequence[RunRecord]:
         """Return the runs that a worker executes and that are to be cancelled."""
         return list(filter(work.covers, self._runs(f"{_OF_HOLDER} AND cancel > 0 ORDER BY number", holder)))
+
+    def recovered_of(self, work: Work, holder: str) -> Sequence[RunRecord]:
+        return list(filter(work.covers, self._runs(f"{_OF_HOLDER} AND fruitless > 0 ORDER BY number", holder)))
+
+    def is_busy(self, holder: str) -> bool:
+        return bool(self._number(f"SELECT 1 FROM runs {_OF_HOLDER} LIMIT 1", holder))
+
+    def note_lost_worker(self, run: RunRecord, *, has_expired: bool) -> None:
+        self.lost_workers.append((run, has_expired))
 
     def holders(self, namespace: str, limit: int) -> Sequence[str]:
         """Return the workers that execute runs."""
@@ -299,13 +354,16 @@ class SqlWorkflowTables:
         )
         return [row[0] for row in self._sql.rows(query, (parent, after, upto, limit))]
 
-    def first_pending_cancel(self) -> PendingCancel | None:
-        for parent, why, is_forced, after, upto in self._select("pending_cancels", "ORDER BY parent LIMIT 1"):
-            return PendingCancel(parent, Cancel(why), bool(is_forced), after, upto)
+    def first_pending_cancel(self, parent: int = 0) -> PendingCancel | None:
+        which = "WHERE parent BETWEEN ? AND ? ORDER BY parent LIMIT 1"
+        for number, why, how, after, upto in self._select("pending_cancels", which, parent, parent or MAX_INTEGER):
+            reach, is_forced = divmod(how, 2)
+            return PendingCancel(number, Cancel(why), bool(is_forced), after, upto, Reach(reach))
         return None
 
     def save_pending_cancel(self, pending: PendingCancel) -> None:
-        self._put("pending_cancels", [int(each) for each in pending])
+        how = 2 * pending.reach + pending.is_forced  # They share a column, so that the format stays the same.
+        self._put("pending_cancels", (pending.parent, int(pending.why), how, pending.after, pending.upto))
         self.may_have_pending = True
 
     def remove_pending_cancel(self, pending: PendingCancel) -> None:
@@ -326,8 +384,12 @@ class SqlWorkflowTables:
         """Return whether a cancel or an end has yet to reach some runs."""
         return bool(self.first_pending_cancel() or self.pending_wakes(1))
 
-    def ended(self, before_unix_ms: int, limit: int, *, with_output: bool = False) -> Sequence[RunRecord]:
+    def ended(
+        self, before_unix_ms: int, limit: int, *, with_output: bool = False, keeps_needed: bool = False
+    ) -> Sequence[RunRecord]:
         which = "runs_ended_with_output WHERE output_bytes > 0 AND" if with_output else "runs_ended WHERE"
+        if keeps_needed:
+            which += f" status != {RunStatus.FAILED} AND" if with_output else f" NOT {_IS_NEEDED} AND"
         order = "ORDER BY ended_unix_ms, number LIMIT ?"
         return self._runs(f"INDEXED BY {which} status >= 4 AND ended_unix_ms < ? {order}", before_unix_ms, limit)
 
@@ -361,6 +423,7 @@ class SqlWorkflowTables:
         self._note(run.target)
 
     def remove_run(self, run: RunRecord) -> None:
+        self._pass_links_up(run.namespace, run.number)
         for table in _OF_RUNS:
             self._delete(table, "run = ?", run.number)
         self._delete("runs", "number = ?", run.number)
@@ -373,6 +436,11 @@ class SqlWorkflowTables:
         waits = f"run_waits WHERE namespace = runs.namespace AND kind = {WaitKind.RUN} AND name = CAST(number AS TEXT)"
         query = f"SELECT number FROM runs {_IN_QUEUE} AND EXISTS (SELECT 1 FROM {waits}) ORDER BY number"
         awaited = [row[0] for row in self._sql.rows(query, names)]
+        has_links = f"EXISTS (SELECT 1 FROM run_waits WHERE run = number AND {_LINKS})"
+        for (number,) in self._sql.rows(
+            f"SELECT number FROM runs WHERE {_AGENT} AND {has_links} ORDER BY number", names
+        ):
+            self._pass_links_up(target.namespace, number)
         for table in _OF_RUNS:
             self._delete(table, f"run IN (SELECT number FROM runs WHERE {_AGENT})", *names)
         for table in _OF_AGENTS:
@@ -415,17 +483,56 @@ class SqlWorkflowTables:
         self._put("run_texts", (number, int(which), text))
 
     def waits(self, number: int) -> Sequence[Wait]:
-        rows = self._select("run_waits", "WHERE run = ? ORDER BY kind, name", number)
+        rows = self._select("run_waits", f"WHERE {_WAITS} ORDER BY kind, name", number)
         return [Wait(WaitKind(kind), name) for _, kind, name, _ in rows]
 
     def save_waits(self, run: RunRecord, waits: Sequence[Wait]) -> None:
-        self._delete("run_waits", "run = ?", run.number)
+        self._delete("run_waits", _WAITS, run.number)
         for kind, name in waits:
             self._put("run_waits", (run.number, int(kind), name, run.namespace))
 
     def waiting_for(self, namespace: str, wait: Wait, limit: int) -> Sequence[RunRecord]:
         numbers = "SELECT run FROM run_waits WHERE namespace = ? AND kind = ? AND name = ? ORDER BY run LIMIT ?"
         return self._runs(f"WHERE number IN ({numbers}) ORDER BY number", namespace, int(wait.kind), wait.name, limit)
+
+    # Marks.
+
+    def mark(self, number: int, kind: Mark) -> Sequence[int]:
+        rows = self._select("run_waits", "WHERE run = ? AND kind = ? ORDER BY name", number, int(kind))
+        return [int(each) for row in rows for each in row[2].split()]
+
+    def save_mark(self, run: RunRecord, kind: Mark, numbers: Sequence[int]) -> None:
+        if self.mark(run.number, kind):  # Even a deletion of nothing would change the digest of an older entry.
+            self._delete("run_waits", "run = ? AND kind = ?", run.number, int(kind))
+        if numbers:
+            self._put("run_waits", (run.number, int(kind), " ".join(map(str, numbers)), run.namespace))
+
+    def link_to_ancestor(self, run: RunRecord) -> None:
+        if not self._linked_from(run.namespace, run.number):
+            above = run.parent if self.run_numbered(run.parent) else self._linked_from(run.namespace, run.parent)
+            if above:
+                self._link(run.namespace, above, run.number)
+
+    def linked_descendants(self, number: int, after: int, upto: int, limit: int) -> Sequence[int]:
+        which = f"WHERE run = ? AND {_LINKS} AND name > ? AND name <= ? ORDER BY name LIMIT ?"
+        return [
+            int(row[2]) for row in self._select("run_waits", which, number, _sortable(after), _sortable(upto), limit)
+        ]
+
+    def _link(self, namespace: str, above: int, number: int) -> None:
+        self._put("run_waits", (above, int(Mark.DESCENDANT), _sortable(number), namespace))
+
+    def _linked_from(self, namespace: str, number: int) -> int:
+        which = f"WHERE namespace = ? AND {_LINKS} AND name = ? ORDER BY run LIMIT 1"
+        return next((int(row[0]) for row in self._select("run_waits", which, namespace, _sortable(number))), 0)
+
+    def _pass_links_up(self, namespace: str, number: int) -> None:
+        """Keep the descendants of a run that is being removed within the reach of its ancestors."""
+        if above := self._linked_from(namespace, number):
+            for below in self.mark(number, Mark.DESCENDANT):
+                self._link(namespace, above, below)
+            if not self.unended_children(number, 0, MAX_INTEGER, 1):
+                self._delete("run_waits", f"run = ? AND {_LINKS} AND name = ?", above, _sortable(number))
 
     # Output.
 
@@ -525,12 +632,12 @@ class SqlWorkflowTables:
         due = self._sql.each(
             f"SELECT {time}, number, agent FROM {kind.by_time} WHERE namespace = ? AND workflow = ? AND {kind.which}"
             f" AND {time} <= ? ORDER BY {time}, number",
-            (work.namespace, workflow, until_unix_ms),
+            (work.namespace, workflow, *kind.values, until_unix_ms),
         )
         own = self._sql.each(
             f"SELECT {time}, number, workflow FROM {kind.by_agent} WHERE namespace = ? AND agent >= ? AND agent < ?"
             f" AND {kind.which}",
-            (work.namespace, first, end),
+            (work.namespace, first, end, *kind.values),
         )
         by_time, by_agent = list[tuple[int, int]](), list[tuple[int, int]]()
         with closing(due), closing(own):
@@ -626,6 +733,10 @@ def check_workflows(sql: SqliteConnection) -> None:
     for which in unpaired:
         if sql.row(f"SELECT 1 FROM {which} LIMIT 1") is not None:
             raise DatabaseDamagedError(sql.path, f"a row of {which.split()[0]} has no matching row in another table")
+
+
+def _sortable(number: int) -> str:
+    return f"{number:016}"
 
 
 def _checked(sql: SqliteConnection, table: str, row: Sequence[Any]) -> list[Any]:

@@ -15,7 +15,8 @@ from tallystick._model.listings import QUESTIONS
 from tallystick_node.core import limits, payloads
 from tallystick_node.core.agent_deletions import DeleteAgents
 from tallystick_node.core.erasures import EraseAgent
-from tallystick_node.core.leases import AcquireLease, ExpireLease
+from tallystick_node.core.leases import AcquireLease, ExpireLease, ReleaseLease
+from tallystick_node.core.logs import DeleteAgent
 from tallystick_node.core.types import Refusal
 from tallystick_node.core.workflows import inbox, output, runs, schedules
 from tallystick_node.core.workflows.records import Cancel, OutputEvent, OutputKind, RunStatus, Work
@@ -95,6 +96,28 @@ def store(tmp_path):
     with closing(Store(tmp_path / "state.db")) as store:
         yield store
         verify(store.database._sql)
+
+
+@pytest.mark.parametrize("has_marks", [True, False])
+def test_a_child_that_is_started_again_keeps_its_token(store, has_marks):
+    child = start("child", parent=store.start().number, has_marks=has_marks)
+    first = store.do(child).runs[0]
+    store.do(DeleteAgent(NOW, first.target))
+    assert (store.do(replace(child, time_unix_ms=LATER)).runs[0].token == first.token) is has_marks
+    assert store.do(replace(child, target=target("other"))).runs[0].token != first.token
+
+
+def test_a_suspect_holds_a_busy_worker_back_only_for_a_time(store):
+    def claimed(after_ms):
+        command = replace(claim(key=f"at {after_ms}", limit=5, now=NOW + after_ms), isolates=True)
+        return [run.agent for run in store.do(command).runs]
+
+    for agent in ("busy", "suspect", "next"):
+        store.start(agent)
+    store.claim("busy")
+    store.do(ReleaseLease(NOW, target("suspect"), store.claim("suspect").epoch))
+    wait_ms, alone_ms = limits.SUSPECT_WAIT_MS, limits.SUSPECT_ALONE_MS
+    assert [claimed(each) for each in (1, wait_ms, alone_ms, wait_ms + alone_ms)] == [[], ["suspect"], [], ["next"]]
 
 
 def test_the_format_changes_only_with_the_first_row(store):

@@ -1,0 +1,240 @@
+"""Where the rules of runs meet: chains of children, lost workers, `agent.run` beside workers, retries and expiry."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime
+
+import pytest
+
+import tallystick
+from tallystick_node.core import limits
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    killed_afterwards,
+    note,
+    output_of,
+    simulated,
+)
+
+
+@tallystick.workflow
+async def relay_round(agent, left):
+    tallystick.usage(rounds=1)
+    if left:
+        await agent.client.agent("relay").start(relay_round, left - 1)
+    else:
+        await agent.client.agent("last").start(until_told, "last", id="r")
+        await agent.client.agent("planned").start(until_told, "planned", id="r", at=86400)
+
+
+@tallystick.workflow
+async def relay_owner(agent, rounds):
+    await agent.client.agent("first").start(relay_round, rounds - 1, id="r")
+    await agent.receive()
+
+
+@tallystick.workflow
+async def until_told(agent, name):
+    await note(name)
+    return await agent.receive()
+
+
+async def ends_of_relay(client):
+    await asyncio.sleep(5)
+    return [await client.agent(name).get_run("r").status() for name in ("last", "planned")]
+
+
+@pytest.mark.parametrize("middle", ["kept", "expired", "deleted"])
+@simulated(runs_kept_s=60)
+async def test_a_cancel_passes_ended_runs_and_spares_planned_ones(cluster, client, monkeypatch, middle):
+    monkeypatch.setattr(limits, "RUNS_CANCELLED_AT_ONCE", 2)
+    async with client.worker(relay_owner, relay_round, until_told):
+        run = await client.agent("owner").start(relay_owner, 5)
+        await cluster.sleep(200 if middle == "expired" else 5)
+        if middle == "deleted":
+            await client.agent("relay").delete()
+        assert len([each async for each in client.runs(prefix="relay")]) == (4 if middle == "kept" else 0)
+        await client.agent("first").get_run("r").cancel()  # It is kept for its parent, and has ended.
+        assert await ends_of_relay(client) == ["waiting", "queued"]
+        await run.cancel()
+        assert await ends_of_relay(client) == ["cancelled", "queued"]
+        await run.cancel(descendants=True)
+        assert await ends_of_relay(client) == ["cancelled", "cancelled"]
+
+
+@simulated(runs_kept_s=60)
+async def test_the_first_run_of_a_long_loop_has_its_usage_and_stops_it(cluster, client):
+    async with client.worker(relay_round, until_told):
+        run = await client.agent("first").start(relay_round, 44)
+        await cluster.sleep(200)
+        assert (await run.info()).usage == {"rounds": 45}
+        await run.cancel(descendants=True)
+        assert await ends_of_relay(client) == ["cancelled", "cancelled"]
+        await cluster.sleep(200)
+        assert [each async for each in client.runs()] == []
+
+
+@tallystick.step
+async def read_slowly(name):
+    happened.append(name)
+    await asyncio.sleep(4)
+
+
+@tallystick.workflow(max_recoveries=1)
+async def fragile_reader(agent):
+    await read_slowly(agent.name)
+
+
+@simulated()
+async def test_only_the_run_that_kills_workers_fails(cluster, client, caplog):
+    runs = [await client.agent(name).start(fragile_reader) for name in ("small", "huge", "tiny")]
+    for times in (1, 2):
+        async with killed_afterwards(cluster, fragile_reader):
+            await has_happened("huge", times)
+        await cluster.sleep(5)
+    async with client.worker(fragile_reader):
+        await cluster.sleep(30)
+    assert [await run.status() for run in runs] == ["done", "failed", "done"]
+    assert caplog.text.count("has lost its worker") == 4
+
+
+@simulated()
+async def test_a_stop_that_interrupts_a_step_is_no_lost_worker(cluster, client):
+    run = await client.agent("ann").start(fragile_reader)
+    for times in (1, 2, 3):
+        async with client.worker(fragile_reader, grace_s=0.1):
+            await has_happened("ann", times)
+    info = await run.info()
+    assert (info.status, info.recoveries) == ("queued", 0)
+
+
+@pytest.mark.parametrize("caller_stays", [True, False])
+@simulated()
+async def test_workers_leave_a_run_to_its_caller(cluster, client, caller_stays):
+    agent = client.agent("ann")
+    async with client.worker(until_told) as worker:
+        call = asyncio.create_task(agent.run(until_told, "a"))
+        await cluster.sleep(60)
+        (info,) = [each async for each in client.runs()]
+        assert info.status == "waiting" and info.worker != worker.holder
+        if not caller_stays:
+            call.cancel()
+            await asyncio.wait([call])
+        await agent.send("go")
+        assert await agent.get_run(info.id).result(timeout_s=15) == "go"
+        assert ((await agent.get_run(info.id).info()).worker != worker.holder) is caller_stays
+        await asyncio.wait([call])
+
+
+@simulated()
+async def test_agent_run_executes_no_earlier_run_and_joins_no_planned_one(cluster, client):
+    agent = client.agent("ann")
+    earlier, planned = await agent.start(until_told, "earlier"), await agent.start(until_told, "own", at=86400)
+    await agent.send("go")
+    call = asyncio.create_task(agent.run(until_told, "own"))
+    await cluster.sleep(30)
+    await earlier.cancel()
+    assert (await call, happened, await planned.status()) == ("go", ["own"], "queued")
+
+
+@pytest.mark.parametrize("apart_s", [0, 1])
+@simulated()
+async def test_equal_calls_of_agent_run_warn(cluster, client, caplog, apart_s):
+    first = asyncio.create_task(client.agent("ann").run(fragile_reader))
+    await asyncio.sleep(apart_s)
+    await asyncio.gather(first, client.agent("ann").run(fragile_reader))
+    assert happened == ["ann"] and "equal calls join one run" in caplog.text
+
+
+@tallystick.step(attempts=1)
+async def needs_repair():
+    if "repaired" not in happened:
+        raise ConnectionError("down")
+
+
+@tallystick.workflow
+async def broken_tree(agent, depth):
+    tallystick.usage(runs=1)
+    await tallystick.emit("begun")
+    if not depth:
+        return await needs_repair()
+    handled, *others = [await agent.client.agent(agent.name + each).start(broken_tree, depth - 1) for each in "hab"]
+    with pytest.raises(ConnectionError):
+        await handled.result()
+    await agent.sleep(5)
+    return await asyncio.gather(*(each.result() for each in others))
+
+
+@simulated(run_output_kept_s=60)
+async def test_a_late_retry_reaches_the_children_that_ended_the_run(cluster, client):
+    async with client.worker(broken_tree):
+        run = await client.agent("t").start(broken_tree, 2)
+        await cluster.sleep(200)
+        happened.append("repaired")
+        await run.retry()
+        assert await output_of(run) == [("value", "begun"), ("end", "done")]
+    assert (await run.info()).usage == {"runs": 13}
+    assert all([(each.status == "failed") == ("h" in each.agent) async for each in client.runs()])
+
+
+@simulated()
+async def test_agent_run_warns_if_it_retries_after_later_writes(cluster, client, caplog):
+    with pytest.raises(ConnectionError):
+        await client.agent("ann").run(broken_tree, 0)
+    await client.agent("ann").update({"later": True})
+    happened.append("repaired")
+    await client.agent("ann").run(broken_tree, 0)
+    assert "has been written to since" in caplog.text and "equal calls" not in caplog.text
+
+
+@tallystick.workflow
+async def back_to_first_price(agent):
+    first = await agent.read(seq=1)
+    await agent.receive()
+    return first.state
+
+
+@simulated()
+async def test_compaction_keeps_an_old_state_that_an_open_run_has_read(cluster, client):
+    agent = client.agent("prices")
+    for price in range(4):
+        await agent.update({"price": price})
+    async with client.worker(back_to_first_price):
+        run = await agent.start(back_to_first_price)
+        await has_status(run, "waiting")
+        await agent.compact()
+        await agent.send("go")
+        assert await run.result() == {"price": 0}
+
+
+@simulated()
+async def test_a_known_id_with_another_time_warns_and_any_time_is_listed(cluster, client, caplog):
+    never = datetime.max.replace(tzinfo=UTC)
+    for at, warnings in ((never, 0), (never, 0), (60, 0), (never.replace(year=2100), 1)):
+        await client.agent("ann").start("remind", id="r", at=at)
+        assert caplog.text.count("is not used") == warnings
+    assert [each.due.year async for each in client.runs()] == [9999]
+
+
+@simulated()
+async def test_a_run_names_the_misspelt_workflow_before_it(cluster, client):
+    await client.agent("ann").start("relpy")
+    run = await client.agent("ann").start("reply")
+    await cluster.sleep(10)
+    assert "none runs the workflow relpy" in (await run.info()).detail
+
+
+@tallystick.workflow
+async def starts_abroad(agent):
+    await happened[0].agent("invoices").start("invoice")
+
+
+@simulated()
+async def test_a_start_in_another_namespace_warns(cluster, client, caplog):
+    async with cluster.connect("billing") as billing:
+        happened.append(billing)
+        await client.agent("orders").run(starts_abroad)
+    assert "another namespace or store (billing)" in caplog.text
