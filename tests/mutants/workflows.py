@@ -30,7 +30,7 @@ def _run_cancelled(seed: int) -> str | None:
 
 
 def _cancel_ended_runs_too():
-    cancel = runs._cancel
+    cancel = runs.cancel_runs
 
     def careless(tables, chosen, *args, **options):
         for run in chosen:
@@ -38,7 +38,7 @@ def _cancel_ended_runs_too():
                 tables.workflows.save_run(run._replace(status=RunStatus.QUEUED))
         return cancel(tables, chosen, *args, **options)
 
-    return replaced(runs, "_cancel", careless)
+    return replaced(runs, "cancel_runs", careless)
 
 
 def _wake_not_for_messages(tables, namespace, wait, now):

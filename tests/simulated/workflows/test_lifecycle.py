@@ -65,6 +65,7 @@ async def test_a_cancel_passes_ended_runs_and_spares_planned_ones(cluster, clien
         assert await ends_of_relay(client) == ["cancelled", "cancelled"]
 
 
+@pytest.mark.slow
 @simulated(runs_kept_s=60)
 async def test_the_first_run_of_a_long_loop_has_its_usage_and_stops_it(cluster, client):
     async with client.worker(relay_round, until_told):
@@ -168,6 +169,7 @@ async def broken_tree(agent, depth):
     return await asyncio.gather(*(each.result() for each in others))
 
 
+@pytest.mark.slow
 @simulated(run_output_kept_s=60)
 async def test_a_late_retry_reaches_the_children_that_ended_the_run(cluster, client):
     async with client.worker(broken_tree):

@@ -9,7 +9,7 @@ from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason
 from tallystick_node.core import checks, leases, limits, steps
 from tallystick_node.core.steps import BeginStep, EndStep
 from tallystick_node.core.types import Applied, Mutation, Target
-from tallystick_node.core.workflows import runs
+from tallystick_node.core.workflows import references, runs
 from tallystick_node.core.workflows.records import Message, Wait, WaitKind, check_agent, check_label, check_value
 
 if TYPE_CHECKING:
@@ -83,13 +83,13 @@ def send(tables: Tables, command: SendMessage) -> Applied:
             reason=Reason.INBOX_QUOTA,
             metadata={"limit": str(limits.INBOX_MESSAGES)},
         )
-    runs.check_payloads(tables, target, command.value)
+    references.check_payloads(tables, target, command.value)
     events = runs.create_agent(tables, target, now, command.actor, command.key)
     message = Message(
         rows.next_number(), target.namespace, target.agent, command.key, command.actor, now, command.value
     )
     rows.save_message(message)
-    runs.refer_to_payloads(tables, target, message.number, now, command.value)
+    references.refer_to_payloads(tables, target, message.number, now, command.value)
     runs.wake(tables, target.namespace, Wait(WaitKind.MESSAGE, target.agent), now)
     return Applied(MessageResult(message), tuple(events))
 

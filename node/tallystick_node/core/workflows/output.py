@@ -22,7 +22,8 @@ from tallystick_node.core.workflows.records import (
     check_numbers,
     check_value,
 )
-from tallystick_node.core.workflows.runs import RunsResult, keep_payloads_of_output, running_run
+from tallystick_node.core.workflows.references import keep_payloads_of_output
+from tallystick_node.core.workflows.runs import RunsResult, running_run
 
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Tables

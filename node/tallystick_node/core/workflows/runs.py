@@ -1,7 +1,7 @@
 """The life of a run: it is started, claimed, suspended, woken, cancelled, ended, retried and removed.
 
 An agent executes one run at a time. Only the first run of its queue has a `ready_unix_ms`, and only while nobody holds
-the agent's lease; `_update_queue` keeps that true after every change. Claiming a run acquires the lease, so the epoch
+the agent's lease; `update_queue` keeps that true after every change. Claiming a run acquires the lease, so the epoch
 that fences the writes of a worker also fences its commands here.
 """
 
@@ -9,27 +9,36 @@ from __future__ import annotations
 
 import enum
 import hashlib
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
 from tallystick._model.listings import QUESTIONS
-from tallystick._model.question_names import ANSWERED_SEQ, id_prefix, questions_prefix
+from tallystick._model.question_names import ANSWERED_SEQ, questions_prefix
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason, StaleOwner
-from tallystick_node.core import checks, leases, limits, payloads
+from tallystick_node.core import checks, leases, limits
 from tallystick_node.core.idempotency import check_erased_key, is_first_attempt, note_attempt
-from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseEvent, ReleaseLease
-from tallystick_node.core.logs import DeleteAgent, DeletedEvent, MutationEvent, ensure_log, remove_agent
+from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseEvent
+from tallystick_node.core.logs import DeletedEvent, MutationEvent, ensure_log
 from tallystick_node.core.steps import StepResult
-from tallystick_node.core.types import MAIN, Applied, LogRecord, Target
+from tallystick_node.core.types import MAIN, Applied, Target
 from tallystick_node.core.workflows import lineage, suspects
+from tallystick_node.core.workflows.cancels import cancel_children, cancel_runs
+from tallystick_node.core.workflows.queues import (
+    end_run,
+    is_planned,
+    make_due,
+    release,
+    update_queue,
+    wake_waiters,
+    withdraw_questions,
+)
 from tallystick_node.core.workflows.records import (
     NEVER,
     Cancel,
     Mark,
-    PendingCancel,
     Reach,
     RunRecord,
     RunStatus,
@@ -43,15 +52,17 @@ from tallystick_node.core.workflows.records import (
     check_numbers,
     check_value,
 )
+from tallystick_node.core.workflows.references import (
+    OF_OUTPUT,
+    check_payloads,
+    refer_to_payloads,
+    save_text,
+)
 
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Event, Tables
 
 _TOKEN_CHARS: Final = 16
-_REFERENCES_SEQ: Final = 2**62
-"""A row refers to payloads at this seq of its agent's log, plus its number. No compaction reaches that far."""
-_OF_OUTPUT: Final = 2**61
-"""The output of a run refers to payloads this much further, since it is removed before the run."""
 
 
 class IfBusy(enum.IntEnum):
@@ -317,7 +328,7 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     _check_queue_has_room(tables, target)
     check_payloads(tables, target, command.arguments)
     events = create_agent(tables, target, now, command.actor, command.id)
-    events += _cancel(tables, in_the_way, Cancel.INTERRUPTED, now, is_forced=False)
+    events += cancel_runs(tables, in_the_way, Cancel.INTERRUPTED, now, is_forced=False)
     number = rows.next_number()
     parent = rows.run_numbered(command.parent) if command.has_marks else None
     # After a restore, a child that is started again keeps its effect keys. The time gives any other run new ones.
@@ -341,7 +352,7 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     lease = tables.leases.lease(target)
     is_next = not rows.unended(target, 1) and (lease is None or not lease.is_held)
     rows.save_run(run._replace(ready_unix_ms=run.due_unix_ms) if is_next else run)
-    _save_text(tables, run, Text.ARGUMENTS, command.arguments, now)
+    save_text(tables, run, Text.ARGUMENTS, command.arguments, now)
     if parent is not None:
         lineage.add_child(rows, parent, run)
     if command.has_marks and command.at_unix_ms:
@@ -349,9 +360,9 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     if command.reserves:
         rows.save_mark(run, Mark.RESERVED, [0])
     if not is_next:
-        _update_queue(tables, target, now)
+        update_queue(tables, target, now)
     if inherited:
-        events += _cancel(tables, [run], inherited, now, is_forced=False)
+        events += cancel_runs(tables, [run], inherited, now, is_forced=False)
     return _result(tables, run, events)
 
 
@@ -403,7 +414,7 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
             )
         )
     late = [run for run in ready if 0 < run.deadline_unix_ms <= until_unix_ms]
-    events += _cancel(tables, late, Cancel.TIMEOUT, now, is_forced=False)
+    events += cancel_runs(tables, late, Cancel.TIMEOUT, now, is_forced=False)
     return Applied(RunsResult(tuple(rows.claimed(work, command.holder, command.claim))), tuple(events))
 
 
@@ -427,7 +438,7 @@ def suspend(tables: Tables, command: SuspendRun) -> Applied:
         run = run._replace(status=RunStatus.WAITING, due_unix_ms=due_unix_ms, has_timer=True)
         tables.workflows.save_waits(run, waits)
     tables.workflows.save_run(run._replace(ready_unix_ms=run.due_unix_ms))  # It has the turn, and its lease ends now.
-    return _result(tables, run, _release(tables, run, now, command.actor))
+    return _result(tables, run, release(tables, run, now, command.actor))
 
 
 def end(tables: Tables, command: EndRun) -> Applied:
@@ -445,14 +456,14 @@ def end(tables: Tables, command: EndRun) -> Applied:
         if (message := rows.taken_by(run.target, taker)) is not None:
             rows.save_message(message._replace(taker="", taken_unix_ms=0))
     run = run._replace(read_seq=command.read_seq)
-    return _result(tables, run, _end(tables, run, command.status, command.result, now, command.actor))
+    return _result(tables, run, end_run(tables, run, command.status, command.result, now, command.actor))
 
 
 def cancel(tables: Tables, command: CancelRun) -> Applied:
     run, now = find_run(tables, command.target, command.id), command.time_unix_ms
     why = Cancel.TIMEOUT if 0 < run.deadline_unix_ms <= now and not run.status.has_ended else Cancel.REQUESTED
     reach = Reach.ALL if command.descendants else Reach.OWN_PLANNED
-    return _result(tables, run, _cancel(tables, [run], why, now, is_forced=command.is_forced, reach=reach))
+    return _result(tables, run, cancel_runs(tables, [run], why, now, is_forced=command.is_forced, reach=reach))
 
 
 def pass_on_changes(tables: Tables, command: PassOnChanges) -> Applied:
@@ -462,8 +473,8 @@ def pass_on_changes(tables: Tables, command: PassOnChanges) -> Applied:
             break
         rows.remove_pending_wake(number)
         if _is_over(tables, namespace, Wait(WaitKind.RUN, str(number))):  # Otherwise it was retried meanwhile.
-            _wake_waiters(tables, namespace, number, now)
-    return Applied(RunsResult(), tuple(_cancel_children(tables, now)))
+            wake_waiters(tables, namespace, number, now)
+    return Applied(RunsResult(), tuple(cancel_children(tables, now)))
 
 
 def retry(tables: Tables, command: RetryRun) -> Applied:
@@ -488,7 +499,7 @@ def retry(tables: Tables, command: RetryRun) -> Applied:
     due_unix_ms = _end_of_queue(tables, run.target, now)
     run = run._replace(status=RunStatus.QUEUED, due_unix_ms=due_unix_ms, ended_unix_ms=0, deadline_unix_ms=0)
     tables.workflows.save_run(run._replace(retries=run.retries + 1, fruitless=0, has_timer=False))
-    _update_queue(tables, run.target, now)
+    update_queue(tables, run.target, now)
     has_later_writes = log is not None and log.seq > run.last_seq
     return Applied(RunsResult((find_run(tables, run.target, run.id),), has_later_writes=has_later_writes))
 
@@ -507,12 +518,12 @@ def remove_ended(tables: Tables, command: RemoveEndedRuns) -> Applied:
     if keeps and rows.first_pending_cancel():  # It may be on its way through runs that have ended.
         return Applied(RunsResult())
     for run in _removable(rows.ended(command.output_before_unix_ms, most, with_output=True, keeps_needed=keeps)):
-        refer_to_payloads(tables, run.target, _OF_OUTPUT + run.number, now)
+        refer_to_payloads(tables, run.target, OF_OUTPUT + run.number, now)
         rows.remove_output(run.number)
         rows.save_run(run._replace(output_bytes=0))
     for run in _removable(rows.ended(command.runs_before_unix_ms, most, keeps_needed=keeps)):
-        events += _withdraw_questions(tables, run, now)
-        for number in (run.number, _OF_OUTPUT + run.number):
+        events += withdraw_questions(tables, run, now)
+        for number in (run.number, OF_OUTPUT + run.number):
             refer_to_payloads(tables, run.target, number, now)
         rows.remove_run(run)
     for message in rows.taken(command.runs_before_unix_ms, most):
@@ -530,7 +541,7 @@ def follow(tables: Tables, applied: Applied, now: int) -> Applied:
     for event in applied.events:
         if isinstance(event, DeletedEvent):  # First, since the end of its lease must not recover a deleted run.
             for number in rows.remove_agent(event.target):
-                _wake_waiters(tables, event.target.namespace, number, now)
+                wake_waiters(tables, event.target.namespace, number, now)
     for event in applied.events:
         if isinstance(event, LeaseEvent) and event.target.branch == MAIN:
             events += _follow_lease(tables, event, now)
@@ -556,7 +567,7 @@ def wake(tables: Tables, namespace: str, wait: Wait, now: int) -> None:
     """Make the run due that waits for a message or an answer, if that has come. Only one run can wait for it."""
     for run in tables.workflows.waiting_for(namespace, wait, 1):
         if _is_over(tables, namespace, wait):
-            _make_due(tables, run, now)
+            make_due(tables, run, now)
 
 
 def find_run(tables: Tables, target: Target, run_id: str) -> RunRecord:
@@ -596,31 +607,6 @@ def create_agent(tables: Tables, target: Target, now: int, actor: str, key: str 
     events: list[Event] = list(ensure_log(tables, target, now, actor))  # First, since it may refuse.
     tables.workflows.create()
     return events
-
-
-def check_payloads(tables: Tables, target: Target, text: bytes) -> None:
-    """Raise `NotFound` if a JSON text refers to a payload that is not stored."""
-    payloads.check(tables, target.namespace, payloads.find_payload_ids(text), {})
-
-
-def refer_to_payloads(tables: Tables, target: Target, number: int, now: int, *texts: bytes) -> None:
-    """Keep exactly the payloads that the texts of a row refer to."""
-    log, ids = checks.find_log(tables, target), payloads.find_payload_ids(*texts)
-    _add_references(tables, log, number, now, ids)
-    if payloads.remove_references_at(tables, log, _REFERENCES_SEQ + number, ids, now):
-        tables.workflows.add_release(target, now)
-
-
-def keep_payloads_of_output(tables: Tables, run: RunRecord, now: int, *texts: bytes) -> None:
-    """Keep the payloads that new output refers to, until the run's output is removed."""
-    if ids := payloads.find_payload_ids(*texts):
-        _add_references(tables, checks.find_log(tables, run.target), _OF_OUTPUT + run.number, now, ids)
-
-
-def _add_references(tables: Tables, log: LogRecord, number: int, now: int, ids: Sequence[bytes]) -> None:
-    payloads.add_references(tables, log.target.namespace, log.number, _REFERENCES_SEQ + number, ids)
-    if ids and now > log.time_unix_ms:  # An erasure takes what was uploaded after the last write for someone else's.
-        tables.save_record(log._replace(time_unix_ms=now))
 
 
 def _continue(tables: Tables, command: StartRun, fingerprint: bytes) -> Applied | None:
@@ -666,19 +652,9 @@ def _result(tables: Tables, run: RunRecord, events: Sequence[Event]) -> Applied:
     return Applied(RunsResult((tables.workflows.run_numbered(run.number) or run,)), tuple(events))
 
 
-def _save_text(tables: Tables, run: RunRecord, which: Text, text: bytes, now: int) -> None:
-    rows = tables.workflows
-    rows.save_text(run.number, which, text)
-    refer_to_payloads(tables, run.target, run.number, now, *(rows.text(run.number, each) for each in Text))
-
-
 def _due_runs(tables: Tables, target: Target, now: int) -> list[RunRecord]:
     unended = tables.workflows.unended(target, limits.QUEUED_RUNS)
-    return [run for run in unended if not _is_planned(run, now)]
-
-
-def _is_planned(run: RunRecord, now: int) -> bool:
-    return run.has_timer and not run.has_turn and run.due_unix_ms > now
+    return [run for run in unended if not is_planned(run, now)]
 
 
 def _end_of_queue(tables: Tables, target: Target, now: int) -> int:
@@ -695,46 +671,13 @@ def _check_queue_has_room(tables: Tables, target: Target) -> None:
         )
 
 
-def _update_queue(tables: Tables, target: Target, now: int) -> None:
-    """Give `ready_unix_ms` to the first run of an agent's queue, and take it from any other."""
-    rows = tables.workflows
-    first = next(iter(rows.unended(target, 1)), None)
-    if (ready := rows.ready_of(target)) is not None and (first is None or first.number != ready.number):
-        rows.save_run(ready._replace(ready_unix_ms=0))
-    if first is not None:
-        lease = tables.leases.lease(target)
-        ready_unix_ms = 0 if lease is not None and lease.is_held else first.due_unix_ms
-        if ready_unix_ms and rows.mark(first.number, Mark.RESERVED):  # The reservation counts from this time.
-            ready_unix_ms = max(ready_unix_ms, min(first.ready_unix_ms or now, now))
-        if ready_unix_ms != first.ready_unix_ms:
-            rows.save_run(first._replace(ready_unix_ms=ready_unix_ms))
-
-
-def _make_due(tables: Tables, run: RunRecord, now: int) -> None:
-    tables.workflows.save_waits(run, ())
-    tables.workflows.save_run(run._replace(status=RunStatus.QUEUED, due_unix_ms=now, has_timer=False))
-    _update_queue(tables, run.target, now)
-
-
-def _wake_waiters(tables: Tables, namespace: str, number: int, now: int) -> None:
-    """Make the runs due that wait for one that has ended or is gone, as many as this command may still wake."""
-    rows = tables.workflows
-    left = limits.RUNS_WOKEN_AT_ONCE - rows.woken
-    waiting = rows.waiting_for(namespace, Wait(WaitKind.RUN, str(number)), left + 1)
-    for run in waiting[:left]:
-        _make_due(tables, run, now)
-        rows.woken += 1
-    if len(waiting) > left:
-        rows.save_pending_wake(namespace, number)
-
-
 def _follow_lease(tables: Tables, event: LeaseEvent, now: int) -> list[Event]:
     """Recover the run whose lease has ended. A lease of another client only holds the agent's queue back."""
     run = next(iter(tables.workflows.unended(event.target, 1)), None)
     if run is None:
         return []
     if event.change is LeaseChange.ACQUIRED or (run.status, run.epoch) != (RunStatus.RUNNING, event.epoch):
-        _update_queue(tables, event.target, now)
+        update_queue(tables, event.target, now)
         return []
     run = run._replace(recoveries=run.recoveries + 1, fruitless=run.fruitless + 1)
     rows = tables.workflows
@@ -742,11 +685,11 @@ def _follow_lease(tables: Tables, event: LeaseEvent, now: int) -> list[Event]:
     if run.claims not in rows.mark(run.number, Mark.RESERVED):  # Otherwise a new caller already waits for it.
         rows.save_mark(run, Mark.RESERVED, ())
     if run.fruitless <= run.max_recoveries:
-        _make_due(tables, run, now)
+        make_due(tables, run, now)
         return []
     # The states that it has read are not known, so a retry needs all that it can have read.
     run = run._replace(read_seq=run.first_seq + 1)
-    return _end(tables, run, RunStatus.FAILED, orjson.dumps({"lost_workers": run.fruitless}), now, "")
+    return end_run(tables, run, RunStatus.FAILED, orjson.dumps({"lost_workers": run.fruitless}), now, "")
 
 
 def _is_over(tables: Tables, namespace: str, wait: Wait) -> bool:
@@ -780,112 +723,3 @@ def _check_no_circle(tables: Tables, run: RunRecord, awaited: int, seen: set[int
         before |= {int(each.name) for each in rows.waits(other.number) if each.kind is WaitKind.RUN}
         left += sorted(before - seen)
         seen |= before
-
-
-def _cancel(
-    tables: Tables,
-    runs: Collection[RunRecord],
-    why: Cancel,
-    now: int,
-    *,
-    is_forced: bool,
-    reach: Reach = Reach.OWN_PLANNED,
-) -> list[Event]:
-    events: list[Event] = []
-    for run in runs:
-        if reach is Reach.ALL or not run.status.has_ended:
-            events += _cancel_one(tables, run.number, PendingCancel(run.parent, why, is_forced, 0, 0, reach), now)
-    return events + _cancel_children(tables, now) if runs else events
-
-
-def _below(tables: Tables, pending: PendingCancel, limit: int) -> list[int]:
-    """Return the next runs that a cancel reaches or passes through."""
-    rows, span = tables.workflows, (pending.parent, pending.after, pending.upto, limit)
-    return sorted({*rows.unended_children(*span), *rows.linked_descendants(*span)})[:limit]
-
-
-def _pass_down(tables: Tables, pending: PendingCancel) -> None:
-    if not _below(tables, pending, 1):
-        return
-    earlier = tables.workflows.first_pending_cancel(pending.parent)
-    if earlier is not None and {earlier.reach, pending.reach} != {Reach.OWN_PLANNED}:  # It must not get weaker.
-        is_forced = earlier.is_forced or pending.is_forced
-        pending = pending._replace(is_forced=is_forced, reach=max(earlier.reach, pending.reach))
-    tables.workflows.save_pending_cancel(pending)
-
-
-def _cancel_one(tables: Tables, number: int, above: PendingCancel, now: int) -> list[Event]:
-    rows, why, is_forced, reach = tables.workflows, above.why, above.is_forced, above.reach
-    run = rows.run_numbered(number)
-    if reach is not Reach.ALL:
-        if run is None or run.status.has_ended or run.parent != above.parent:
-            reach = Reach.NO_PLANNED
-        if run is not None and run.cancel and run.has_turn and not is_forced:
-            return []
-    # The children that its cleanup starts get higher numbers.
-    _pass_down(tables, PendingCancel(number, why, is_forced, 0, rows.last_number, reach))
-    if run is None or run.status.has_ended or (reach is Reach.NO_PLANNED and _is_planned(run, now)):
-        return []
-    run = run._replace(cancel=run.cancel or why)
-    if is_forced or not run.has_turn:
-        return _end(tables, run, RunStatus.CANCELLED, b"null", now, "")
-    if run.status is RunStatus.WAITING:
-        _make_due(tables, run, now)
-    else:
-        rows.save_run(run)
-    return []
-
-
-def _cancel_children(tables: Tables, now: int) -> list[Event]:
-    """Let the pending cancels reach as many runs as one command may change."""
-    rows, left = tables.workflows, limits.RUNS_CANCELLED_AT_ONCE
-    events: list[Event] = []
-    while left and (pending := rows.first_pending_cancel()) is not None:
-        children = _below(tables, pending, left)
-        if len(children) == left:
-            rows.save_pending_cancel(pending._replace(after=children[-1]))
-        else:
-            rows.remove_pending_cancel(pending)
-        for number in children:
-            events += _cancel_one(tables, number, pending, now)
-        left -= max(1, len(children))
-    return events
-
-
-def _end(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, now: int, actor: str) -> list[Event]:
-    rows, log = tables.workflows, tables.log(run.target)
-    waits = rows.waits(run.number) if run.status is RunStatus.WAITING else ()
-    if waits:
-        rows.save_waits(run, ())
-    rows.save_run(
-        run._replace(status=status, has_turn=False, ready_unix_ms=0, ended_unix_ms=now, last_seq=log.seq if log else 0)
-    )
-    _save_text(tables, run, Text.RESULT, result, now)
-    rows.save_mark(run, Mark.RESERVED, ())
-    events = _release(tables, run, now, actor)
-    if status is not RunStatus.FAILED:  # A retry still needs the answers.
-        events += _withdraw_questions(tables, run, now, waits)
-    _wake_waiters(tables, run.namespace, run.number, now)
-    return events
-
-
-def _release(tables: Tables, run: RunRecord, now: int, actor: str) -> list[Event]:
-    """Release the lease if it is that of the run, which then has its new status already."""
-    lease = tables.leases.lease(run.target)
-    is_held = lease is not None and lease.is_held and lease.epoch == run.epoch
-    events = leases.release_lease(tables, ReleaseLease(now, run.target, run.epoch, actor)).events if is_held else ()
-    _update_queue(tables, run.target, now)
-    return list(events)
-
-
-def _withdraw_questions(tables: Tables, run: RunRecord, now: int, waits: Sequence[Wait] = ()) -> list[Event]:
-    """Delete the run's questions. One with an id of the code's choice is known only while the run waits for it."""
-    if not run.started_unix_ms:
-        return []
-    prefix = questions_prefix(run.agent) + id_prefix(run.token)
-    named = [each.name for each in waits if each.kind is WaitKind.QUESTION and not each.name.startswith(prefix)]
-    logs = [
-        *tables.agent_deletions.matching(run.namespace, prefix, "", "", limits.RUN_CALLS),
-        *filter(None, (tables.log(Target(run.namespace, name)) for name in named)),
-    ]
-    return [event for log in logs for event in remove_agent(tables, DeleteAgent(now, log.target), log)]

@@ -15,7 +15,7 @@ from tallystick.errors import QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, limits
 from tallystick_node.core.idempotency import is_first_attempt, note_attempt
 from tallystick_node.core.types import Applied, Target
-from tallystick_node.core.workflows import runs
+from tallystick_node.core.workflows import references, runs
 from tallystick_node.core.workflows.records import Schedule, check_agent, check_label, check_value
 
 if TYPE_CHECKING:
@@ -93,11 +93,11 @@ def set_schedule(tables: Tables, command: SetSchedule) -> Applied:
             reason=Reason.RUN_QUOTA,
             metadata={"limit": str(limits.SCHEDULES)},
         )
-    runs.check_payloads(tables, target, command.arguments)
+    references.check_payloads(tables, target, command.arguments)
     events = runs.create_agent(tables, target, now, command.actor)
     schedule = _changed(before, command, rows.next_number() if before is None else before.number)
     rows.save_schedule(schedule)
-    runs.refer_to_payloads(tables, target, schedule.number, now, command.arguments)
+    references.refer_to_payloads(tables, target, schedule.number, now, command.arguments)
     note_attempt(tables, command.key, subject)
     return Applied(ScheduleResult(schedule), tuple(events))
 
@@ -127,7 +127,7 @@ def delete(tables: Tables, command: DeleteSchedule) -> Applied:
     note_attempt(tables, command.key, subject)
     schedule = tables.workflows.schedule(command.target, command.name)
     if schedule is not None:
-        runs.refer_to_payloads(tables, command.target, schedule.number, command.time_unix_ms)
+        references.refer_to_payloads(tables, command.target, schedule.number, command.time_unix_ms)
         tables.workflows.remove_schedule(schedule)
     return Applied(ScheduleResult(schedule))
 
