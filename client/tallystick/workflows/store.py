@@ -148,14 +148,9 @@ class WorkflowStore:
         try:
             started = await self.write(lambda stub: stub.StartRun, request, request.id)
         except Invalid as error:
-            if error.reason is Reason.KEY_REUSED and may_have_references(text):
-                with suppress(Denied, NotFound):
-                    run = (await self.get(request.agent.agent, request.id)).run
-                    found = await self.values.load(run.arguments, None)
-                    forms = found, dumps(without_details(as_written(found)))
-                    if run.workflow == request.workflow and dumps(as_written(text)) in forms:
-                        return run
-            raise
+            if error.reason is not Reason.KEY_REUSED or (known := await self._equal_run(request, text)) is None:
+                raise
+            started, known.replayed = known, True
         _warn_of_later_writes(started)
         if started.replayed and request.at_unix_ms and _has_other_time(started, request.at_unix_ms):
             logger.warning(
@@ -165,6 +160,17 @@ class WorkflowStore:
                 started.run.id,
             )
         return started
+
+    async def _equal_run(self, request: workflow_pb2.StartRunRequest, text: bytes) -> workflow_pb2.RunResponse | None:
+        """Return the run with the id of a start, if its arguments differ from `text` only in how they are escaped."""
+        if may_have_references(text):
+            with suppress(Denied, NotFound):
+                known = await self.get(request.agent.agent, request.id)
+                found = await self.values.load(known.run.arguments, None)
+                forms = found, dumps(without_details(as_written(found)))
+                if known.run.workflow == request.workflow and dumps(as_written(text)) in forms:
+                    return known
+        return None
 
     async def retry(self, agent: str, run_id: str, retries: int) -> None:
         cleanup = await self._cleanup(agent, run_id)
