@@ -10,6 +10,7 @@ from tallystick_node.console.paths import agent_path, overview_path
 from tests.console import demo_runs
 from tests.console.harness import HOSTILE, HOSTILE_SHOWN, on_thread
 from tests.console.test_actions import begin, button, finish
+from tests.wait import until_sync
 
 
 def region(page, name):
@@ -121,3 +122,37 @@ def test_plain_runs_and_steps_without_a_result_are_shown_at_once(tab, demo):
     expect(status_of(page)).to_have_text("stoppedA step's outcome is unknown.")
     expect(button(region(page, "Run"), "Settle pay-1043")).to_be_visible()
     tab.screenshots("runs-stopped")
+
+
+prompts = []
+
+
+@tallystick.step
+def pay_with(note, *, effect_key):
+    return note
+
+
+@tallystick.workflow
+def reworded(agent):
+    return [pay_with(prompts[-1]), agent.receive(), agent.receive()]
+
+
+def test_a_run_shows_its_warning_and_a_person_decides_about_its_hold(tab, client):
+    agent = client.agent("reworded")
+    handle = agent.start(reworded)
+    prompts.append("first")
+    with client.worker(reworded):
+        until_sync(lambda: handle.status() == "waiting")
+        prompts.append("second")
+        agent.send(1)
+        until_sync(lambda: handle.info().warnings and handle.status() == "waiting")
+    prompts.append("third")
+    agent.send(2)
+    with client.worker(reworded, strict=True):
+        page = tab.open(agent_path(client.namespace, agent.name))
+        expect(region(page, "Run")).to_contain_text("It is held")
+        expect(region(page, "Run")).to_contain_text("Warning: a run of agent reworded")
+        page.get_by_role("button", name="Answer reworded").click()
+        page.get_by_role("radio", name="keep").click()
+        button(page, "Send answer").click()
+        assert handle.result(timeout_s=60) == ["second", 1, 2]

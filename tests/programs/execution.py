@@ -70,6 +70,7 @@ async def execute(block: Block, calls: Calls, place: Place, last: str = "") -> s
     for statement in block:
         if statement.kind in CALLS:
             argument = f"{place.lane}/{last if statement.takes_last else ''}"
+            argument += statement.extra.format(site=place.site(statement))
             last = await calls.call(statement.kind, place.site(statement), argument) or last
         else:
             last = await _STATEMENTS[statement.kind](statement, calls, place, last)
@@ -157,7 +158,7 @@ async def _enter(statement: Statement, calls: Calls, place: Place, last: str) ->
         executing = execute(statement.blocks[0], inner, place)
         return await (caught(executing) if statement.kind == "equal_child" else executing)
 
-    argument = f"{place.lane}/{site if statement.kind == 'child' else ''}"
+    argument = f"{place.lane}/{site if statement.kind == 'child' else ''}{statement.extra.format(site=site, last=last)}"
     return await calls.enter(statement.kind, site, argument, body) or last
 
 

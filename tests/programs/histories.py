@@ -11,17 +11,26 @@ from random import Random
 from unittest.mock import patch
 
 from tallystick import Client, RunCancelled, StepStatus
+from tallystick._model.question_names import is_hold
 from tallystick.testing import SimCluster
+from tests.programs.edits import check_repeats, edited, with_payments
 from tests.programs.execution import FAILURES, Place, caught, execute, outcome_of
 from tests.programs.memory_cluster import MemoryCluster
-from tests.programs.process import CLEANUP, RUN_ID, Body, Process, WorkerProcess, workflow
+from tests.programs.process import CLEANUP, RUN_ID, Body, CheckProcess, Process, WorkerProcess, workflow
 from tests.programs.program import Block, generate, generate_workflow, smaller, text
 from tests.programs.reference import Broken, check, check_so_far
 from tests.programs.world import LONG_S, TIMEOUT_S, World
 
-USUAL = ("late", "everywhere", "sometimes", "recovered")
+USUAL = ("late", "everywhere", "sometimes", "recovered", "refactored", "changed")
 """The histories of every seed, which are methods of `_Histories`. `separately` takes many times as long."""
-OF_WORKFLOWS = ("workflow_late", "workflow_everywhere", "workflow_sometimes", "workflow_cancelled")
+OF_WORKFLOWS = (
+    "workflow_late",
+    "workflow_everywhere",
+    "workflow_sometimes",
+    "workflow_cancelled",
+    "workflow_refactored",
+    "workflow_changed",
+)
 """The histories in which the program is a workflow. They need a simulated node."""
 
 AGENT = "a"
@@ -129,14 +138,54 @@ class _Histories:
             if not await self._continued("separately", _only_at(number)):
                 return
 
+    async def refactored(self) -> None:
+        """As `sometimes`, with edits that change no call between the processes."""
+        await self._continued("refactored", self._refactoring())
+
+    def _refactoring(self) -> Callable[[str], bool]:
+        rng = Random(f"refactoring {self._seed}")
+
+        def dies_at(_point: str) -> bool:
+            dies = rng.random() < 2 * _KILLED_SHARE
+            self._world.version += dies and rng.random() < 0.5
+            return dies
+
+        return dies_at
+
+    async def changed(self, *, is_workflow: bool = False) -> None:
+        """Kill after an effect, change the program's calls, and go on with more kills until the run ends or is held."""
+        rng, kind = Random(f"edits {self._seed}"), WorkerProcess if is_workflow else Process
+        program = first = with_payments(self._program)
+
+        def dies_at(point: str) -> bool:
+            if point.startswith("ReleaseLease"):  # The run has ended, so the next start would be another run.
+                return False
+            has_paid = any(effects[0].kind == "keyed" for effects in self._world.effects.values())
+            is_last = point.startswith("EndRun") or (f" {AGENT} " in point and point.endswith(".ended"))
+            return has_paid and (rng.random() < _KILLED_SHARE or (is_last and program is first))
+
+        async with self._history("changed", LONG_S) as client:
+            if is_workflow:
+                await client.agent(AGENT).start(workflow, id=RUN_ID)
+            for _ in range(_STARTS_MOST):
+                process, error = await self._start(_body(program), dies_at, kind)
+                if not isinstance(error, RunCancelled | None):
+                    raise Broken(f"error: the run raised {error!r}")
+                check_repeats(first, self._world, is_workflow=is_workflow)
+                await asyncio.sleep(_LANDING_S)
+                if not process.is_dead or (not is_workflow and await _has_ended(client)):
+                    return
+                if program is first:
+                    program, self._world.version = edited(first, rng), rng.randrange(2)
+                    self._world.lines.append(f"EDITED to\n{text(program)}")
+            raise Broken("progress: the run never ends")
+
     async def _continued(self, name: str, dies_at: Callable[[str], bool]) -> int:
         """Start the program until its run has ended, check the history, and return the number of kills."""
         async with self._history(name) as client:
             rng = Random(f"pauses {self._seed}")
             for kills in range(_STARTS_MOST):
-                process, error = await self._start(
-                    lambda calls: caught(execute(self._program, calls, Place())), dies_at
-                )
+                process, error = await self._start(_body(self._program), dies_at)
                 if error is not None:
                     raise Broken(f"error: the run raised {error!r}")
                 check_so_far(self._world)
@@ -184,6 +233,14 @@ class _Histories:
         rng = Random(f"kills {self._seed}")
         await self._worked("sometimes", lambda _: rng.random() < _KILLED_SHARE)
 
+    async def workflow_refactored(self) -> None:
+        """As `refactored`. After each kill, `check_runs` must find the run unchanged."""
+        await self._worked("refactored", self._refactoring())
+
+    async def workflow_changed(self) -> None:
+        """As `changed`."""
+        await self.changed(is_workflow=True)
+
     async def workflow_cancelled(self) -> None:
         """Cancel near a random point. From then on, kill at each point, so that the cleanup is executed many times."""
         rng, points = Random(f"cancel {self._seed}"), set[str]()
@@ -211,14 +268,14 @@ class _Histories:
         async with self._history(name, LONG_S, *beside) as client:
             await client.agent(AGENT).start(workflow, id=RUN_ID)
             for _ in range(_STARTS_MOST):
-                process, error = await self._start(
-                    lambda calls: caught(execute(self._program, calls, Place())), dies_at, WorkerProcess
-                )
+                process, error = await self._start(_body(self._program), dies_at, WorkerProcess)
                 cleanups = {effect.argument for effect in self._world.effects.get(CLEANUP, ())}
                 if len(cleanups) > 1:
                     raise Broken(f"cancel: executions got it after different calls: {sorted(cleanups)}")
                 check_so_far(self._world)
                 if process.is_dead:
+                    if name in ("refactored", "cancelled"):
+                        await self._check_unchanged()
                     continue
                 if error is None and cleanups:
                     raise Broken("cancel: one execution has cleaned up, and a later one has ended the run as done")
@@ -229,6 +286,14 @@ class _Histories:
                     raise Broken(f"error: the run raised {error!r}")
                 return
             raise Broken("progress: the run never ends")
+
+    async def _check_unchanged(self) -> None:
+        process = CheckProcess(self._cluster, self._namespace, World("check"), lambda _: True)
+        process.world.version, process.world.due_s = self._world.version, dict(self._world.due_s)
+        if (error := await process.run(AGENT, _body(self._program))) or process.is_dead:
+            raise Broken(f"check: it failed or tried to write: {error!r} {process.world.lines[-1:]}")
+        if changed := [each for each in process.results if not each.is_unchanged]:
+            raise Broken(f"check: {changed[0]}")
 
     async def _start(
         self, body: Body, dies_at: Callable[[str], bool], kind: type[Process] = Process
@@ -260,6 +325,10 @@ class _Histories:
                         task.result()
 
 
+def _body(program: Block) -> Body:
+    return lambda calls: caught(execute(program, calls, Place()))
+
+
 def _only_at(number: int) -> Callable[[str], bool]:
     points = itertools.count()
     return lambda _: next(points) == number
@@ -268,7 +337,10 @@ def _only_at(number: int) -> Callable[[str], bool]:
 async def _answer_all(client: Client, world: World) -> None:
     async with asyncio.TaskGroup() as answering, aclosing(client.questions(follow=True)) as questions:
         async for question in questions:
-            answering.create_task(world.answer(client, question))
+            if is_hold(question.id):  # The history ends with the hold.
+                await client.agent(AGENT).get_run(RUN_ID).cancel(force=True)
+            else:
+                answering.create_task(world.answer(client, question))
 
 
 async def _has_ended(client: Client) -> bool:

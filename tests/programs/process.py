@@ -93,6 +93,9 @@ class Process:
                 if is_bookkeeping(name):  # each process gives its notes new numbers
                     name = name.rpartition(":")[0]
                 await self.point(f"{kind} {request.agent.agent} {name}")
+                if ":tallystick.diverged:" in name or ":tallystick.held:" in name:
+                    self.world.has_alarm = True
+                    self.world.lines.append("ALARM")
             return await write(method, request, **options)
 
         calls.write = watched
@@ -114,6 +117,13 @@ class WorkerProcess(Process):
             await self.client.agent(agent).get_run(RUN_ID).result()
 
 
+class CheckProcess(Process):
+    """Checks the open runs, and keeps the `results`."""
+
+    async def _execute(self, agent: str) -> None:
+        self.results = await self.client.check_runs(workflow)
+
+
 @dataclass(frozen=True, slots=True)
 class _Call:
     """What the function of a step or run knows besides its arguments."""
@@ -133,7 +143,7 @@ async def _function(agent: Agent, _argument: str) -> str:
     return await call.body(_AgentCalls(call.process, agent))
 
 
-@tallystick.workflow(name="generated", max_recoveries=1000)
+@tallystick.workflow(name="generated", max_recoveries=1000, strict=True)
 async def workflow(agent: Agent) -> str:
     """If it is cancelled, it cleans up with a step that gets all the outcomes that this execution has learned."""
     call = _CALL.get()
@@ -198,20 +208,38 @@ _ONCE = {"once": _once, "once_unkeyed": _once_unkeyed}
 
 
 @cache
+def _in_version(step: Any, version: int) -> Any:
+    """Return a step as a version of the source has it."""
+
+    async def plain(argument, tone="kind"):
+        return await _request("plain", argument)
+
+    async def keyed(argument, currency="EUR", *, effect_key):
+        return await _request("keyed", argument, effect_key)
+
+    async def nested(_argument, depth=1):
+        return await _nested.__wrapped__(_argument)
+
+    newer = {_plain: plain, _keyed: keyed, _nested: nested}.get(step)
+    if not (newer and version):
+        return step
+    newer.__qualname__ = step.__qualname__
+    return tallystick.step(name=f"generated-{newer.__name__}", attempts=1)(newer)
+
+
+@cache
 def _once_step(kind: str, loops: int) -> Any:
     """Return a step that happens once. Nested loops have different ones, as for customers and for their orders."""
     return tallystick.step(name=f"generated-{kind}-{loops}", once_per="item", attempts=1)(_ONCE[kind])
 
 
 @cache
-def _function_at(statement: str) -> Callable[[Awaitable[Any]], Awaitable[Any]]:
+def _function_at(statement: str, comments: int) -> Callable[[Awaitable[Any]], Awaitable[Any]]:
     """Return a function that makes the calls of one statement, since a run notes where in the code a call is made."""
-
-    async def make(calling: Awaitable[Any]) -> Any:
-        return await calling
-
-    make.__code__ = make.__code__.replace(co_qualname=statement)
-    return make
+    source = f"async def {statement}(calling):\n" + "    # a comment\n" * comments + "    return await calling"
+    names: dict[str, Any] = {"__name__": __name__}
+    exec(compile(source, __file__, "exec"), names)  # noqa: S102 - the source is above
+    return names[statement]
 
 
 class _AgentCalls:
@@ -230,7 +258,7 @@ class _AgentCalls:
 
     async def call(self, kind: str, site: str, argument: str) -> str | None:
         if kind in _STEPS:
-            calling = _STEPS[kind](argument)
+            calling = _in_version(_STEPS[kind], min(1, self._world.version))(argument)
         elif kind in _ONCE:
             calling = _once_step(kind, site.count("."))(site, argument)
         elif kind in SLEEPS_S:
@@ -252,7 +280,7 @@ class _AgentCalls:
     async def enter(self, kind: str, site: str, argument: str, body: Body) -> str:
         inner = _AgentCalls(self._process, self._agent)
         if kind == "nested":
-            calling = _nested(argument)
+            calling = _in_version(_nested, min(1, self._world.version))(argument)
         else:
             child = f"{self._agent.name}-child{argument.partition('/')[0]}"
             calling = self._process.client.agent(child).run(_function, argument)
@@ -262,7 +290,7 @@ class _AgentCalls:
         self._world.calls[call.site].add(argument)
         _CALL.set(call)
         try:
-            result = await _function_at(call.site.partition(".")[0])(calling)
+            result = await _function_at(call.site.partition(".")[0], self._world.version)(calling)
         except FAILURES as error:
             self._world.see(call.site, outcome_of(error))
             self.learned.append(call.site)

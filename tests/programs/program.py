@@ -42,12 +42,14 @@ class Statement:
     Attributes:
         number: unique in its program. It stays when the program shrinks, and so do the answers of the services.
         takes_last: the outcome of the statement before it is an argument. Otherwise calls of one kind are equal.
+        extra: more text for its argument, in which `{site}` and `{last}` are filled in.
     """
 
     number: int
     kind: str
     blocks: tuple[Block, ...] = ()
     takes_last: bool = False
+    extra: str = ""
 
 
 Block = tuple[Statement, ...]

@@ -21,6 +21,8 @@ class Broken(Exception):
 
 def check_so_far(world: World) -> None:
     """Raise `Broken` if the processes of an unfinished run already contradict each other."""
+    if world.has_alarm:
+        raise Broken("alarm: the program makes the same calls, but got a warning or a hold")
     for site, outcomes in world.seen.items():
         if len(outcomes) > 1:
             raise Broken(f"outcome: {site} had several: {sorted(outcomes)}")

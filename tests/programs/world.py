@@ -29,6 +29,7 @@ class Effect:
     Attributes:
         outcome: the answer, or the text of the failure.
         is_repeat: the program had already learned the outcome of its site.
+        follows_alarm: a run had stored a warning or a hold by then.
     """
 
     agent: str
@@ -38,6 +39,7 @@ class Effect:
     outcome: str
     has_failed: bool
     is_repeat: bool
+    follows_alarm: bool
 
 
 class World:
@@ -45,6 +47,8 @@ class World:
 
     Attributes:
         works: whether services have stopped failing, and the person answers at once.
+        has_alarm: whether a run has stored a warning or a hold about its replay.
+        version: of the source. Each has another comment, and from 1 on the steps have an optional parameter.
         effects: by site.
         calls: by site, the arguments with which the program has called it.
         seen: by site, the outcomes that the program has learned.
@@ -61,6 +65,8 @@ class World:
         self._seed = seed
         self._late_s = late_s
         self.works = False
+        self.has_alarm = False
+        self.version = 0
         self.effects: defaultdict[str, list[Effect]] = defaultdict(list)
         self.calls: defaultdict[str, set[str]] = defaultdict(set)
         self.seen: defaultdict[str, set[str]] = defaultdict(set)
@@ -83,7 +89,7 @@ class World:
         for known in earlier:
             if key and known.key == key and not known.has_failed:
                 outcome, has_failed = known.outcome, False
-        earlier.append(Effect(agent, kind, argument, key, outcome, has_failed, is_repeat=site in self.seen))
+        earlier.append(Effect(agent, kind, argument, key, outcome, has_failed, site in self.seen, self.has_alarm))
         self.outcomes.append(outcome)
         self.lines.append(f"  effect {site} {kind}({argument}) {'fails' if has_failed else 'gives'} {outcome}")
         return earlier[-1], rng.choice((0.0, 0.0, 0.001, 0.003, 0.02))

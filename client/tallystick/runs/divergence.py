@@ -12,9 +12,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.equal_calls import SKIPPABLE, Origin, Origins
 from tallystick.runs.identity import IDENTIFIED
 from tallystick.runs.log import RunLog, returning
 from tallystick.runs.notes import DIVERGED, KEPT, Notes
+from tallystick.runs.scope import Caller
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
 if TYPE_CHECKING:
@@ -49,13 +51,14 @@ class Divergence:
         decide: gets a call, the stored ones and the warning. It holds the run, or returns None for a mere warning.
     """
 
-    def __init__(self, agent: str, stored: StoredCalls, notes: Notes, log: RunLog) -> None:
+    def __init__(self, agent: str, stored: StoredCalls, origins: Origins, notes: Notes, log: RunLog) -> None:
         self.first_new = ""
         self.asked_s = asyncio.get_running_loop().time()
         self.checked: Final[set[Call]] = set()
         self.is_busy: Callable[[], bool] = lambda: False
         self.decide: Callable[[Call, Sequence[StoredCall], str], Awaitable[Decision | None]] | None = None
         self._agent, self._stored, self._notes, self._log = agent, stored, notes, log
+        self._origins = origins
         self._may_have_happened: dict[StoredCall, bool] = {}
 
     def asked_for(self, stored: StoredCall) -> None:
@@ -78,10 +81,19 @@ class Divergence:
             self.checked.remove(call)
         return True
 
-    def is_open(self, stored: StoredCall) -> bool:
-        """Return False for a stored call that nobody need ask for: it was replaced, or made in a block of `done()`."""
+    def is_open(self, stored: StoredCall, call: Call | None = None) -> bool:
+        """Return False for a stored call that nobody need ask for: it was replaced, or `done()` may have skipped it."""
         is_replaced = self._notes.get(DIVERGED, stored.id) or self._notes.get(KEPT, stored.id)
-        return not (is_replaced or stored.origin.is_skippable)
+        if is_replaced or not stored.origin.is_skippable:
+            return not is_replaced
+        if call is None:
+            return False
+        origin, callers = stored.origin, (*call.caller.scope.after_done, call.caller)
+        own = not (origin.made_for or origin.within) or self._is_due(origin, stored, call.caller)
+        return own and any(self._is_due(origin.outermost, stored, each) for each in callers)
+
+    def _is_due(self, origin: Origin, stored: StoredCall, caller: Caller) -> bool:
+        return self._origins.is_still_due(origin, stored.seq, caller.wanted(frozenset()))
 
     async def may_have_happened(self, stored: StoredCall) -> bool:
         """Return False for a call that has ended with `GiveUp`."""
@@ -95,12 +107,14 @@ class Divergence:
         """Return the stored calls that a new effect may be repeating, the oldest first."""
         unasked = await self._stored.unasked(call.caller.scope, call.label)
         alike = [each for each in unasked if self._is_alike(each, call) and await self.may_have_happened(each)]
-        return list(filter(self.is_open, alike))  # Last, since a parallel call may have replaced one meanwhile.
+        return [each for each in alike if self.is_open(each, call)]  # A parallel call may have replaced one meanwhile.
 
     def _is_alike(self, stored: StoredCall, call: Call) -> bool:
         origin, scope = stored.origin, call.caller.scope
-        if origin.module in call.twins or not self.is_open(stored):
+        if origin.module in call.twins or not self.is_open(stored, call):
             return False
+        if origin.effect.startswith(SKIPPABLE):
+            return not call.effect.startswith(IDENTIFIED)
         if not origin.effect:
             return bool(origin.outer) or not (scope.inside and self._stored.may_be_inside_asked_step(stored, scope))
         if call.effect.startswith(IDENTIFIED) or origin.effect.startswith(IDENTIFIED):

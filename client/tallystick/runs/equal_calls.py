@@ -26,7 +26,7 @@ ITEM_CHARS: Final = 10
 """`Origin.within` has this much of the digest of a step."""
 
 SKIPPABLE: Final = "skippable"
-"""Stands for the effect of a call inside a step that is itself made in a block of `done()`."""
+"""Begins the effect of a call inside a step that follows a "no" of `done()`: `skippable/MADE_FOR/SITE/WITHIN`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,13 @@ class Origin:
     @property
     def is_skippable(self) -> bool:
         """Whether `done()` may make a later execution skip the call."""
-        return bool(self.made_for or self.within) or self.effect == SKIPPABLE
+        return bool(self.made_for or self.within) or self.effect.startswith(SKIPPABLE)
+
+    @property
+    def outermost(self) -> Origin:
+        """The origin itself, or that of the step around the call if that step has followed `done()`."""
+        _, *outer = self.effect.split("/")
+        return Origin(outer[0], outer[1], within=outer[2]) if outer else self
 
     @property
     def cause(self) -> str:
@@ -160,6 +166,15 @@ class Origins:
         steps = [origin.made_for[:ITEM_CHARS], *(each.partition(":")[2] for each in origin.within.split(","))]
         items = [each for each in steps if each and each not in within]
         return origin is not _COMPACTED and any(seq < self._done_seqs.get(each, math.inf) for each in items)
+
+    def is_still_due(self, origin: Origin, seq: float, wanted: Wanted) -> bool:
+        """Return whether a stored call has followed `done()` for the same item as a new one, and wasn't skipped."""
+        item = wanted.asked[:ITEM_CHARS]
+        if not item or origin.is_elsewhere(wanted.site):
+            return False
+        if not wanted.is_done:
+            return origin.made_for == wanted.asked
+        return (origin.made_for == wanted.asked or item in origin.within) and seq > self._done_seqs.get(item, math.inf)
 
     def is_only_for(self, digest: str, asked: str) -> bool:
         """Return whether all stored calls with a digest were made for one step."""

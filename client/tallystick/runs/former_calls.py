@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from tallystick._model.conversion import argument_json
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
+from tallystick.runs.equal_calls import Origins
 from tallystick.runs.identity import call_digest, call_name, call_parts
 from tallystick.runs.step_function import StepCall
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
@@ -37,7 +38,7 @@ _Defaults: TypeAlias = dict[_Member, list[dict[str, JSON]]]
 """The JSON objects in which each member has its default."""
 
 
-async def find_former(call: Call, run: str, stored: StoredCalls) -> StoredCall | None:
+async def find_former(call: Call, run: str, stored: StoredCalls, origins: Origins) -> StoredCall | None:
     """Return the first call that earlier code stored for the call of a step, and that nobody has asked for yet."""
     step_call, scope = call.step, call.caller.scope
     # After `done()` the counts say nothing about the order, so a former call comes first.
@@ -52,7 +53,16 @@ async def find_former(call: Call, run: str, stored: StoredCalls) -> StoredCall |
     await asyncio.sleep(0)  # A parallel call with just those arguments has the better right.
     wanted, unasked = call.caller.wanted(call.twins), await stored.unasked(scope, call.label)
     fitting = [each for each in unasked if call_parts(each.name)[1] in digests and wanted.fits(each.origin)]
-    return min(fitting, key=lambda each: (each.origin.made_for != wanted.asked, call_parts(each.name)[2]), default=None)
+    fitting.sort(key=lambda each: (each.origin.made_for != wanted.asked, each.seq))
+    for digest in dict.fromkeys(call_parts(each.name)[1] for each in fitting):
+        counts = {call_parts(each.name)[2]: each for each in fitting if call_parts(each.name)[1] == digest}
+        if scope.asked_done:  # It gets the count that it would have got in the earlier code.
+            count = await scope.counts.choose(digest, wanted, origins, call.label, is_effect=bool(call.effect))
+        else:
+            scope.counts.take_if_free(digest, count := min(counts))
+        if count in counts:
+            return counts[count]
+    return None
 
 
 def _may_have_changed(call: StepCall) -> bool:

@@ -185,7 +185,7 @@ class Replay:
         self.notes: Final = Notes(run, log)
         self.origins: Final = Origins(log)
         self.stored: Final = StoredCalls(log)
-        self.divergence: Final = Divergence(agent, self.stored, self.notes, log)
+        self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
         self.cause: Final = Origin(run_module=module).cause
         self.control: Control | None = None
         self.skips_pauses = False
@@ -302,22 +302,19 @@ class Replay:
     async def _identify(self, call: Call) -> None:
         """Equal calls are counted, so each happens. Calls inside a step count from 1 in each attempt."""
         caller, scope = call.caller, call.caller.scope
-        count = call.count or scope.open_questions.pop((call.digest, caller.made_for), 0)
-        if not count and (scope.asked_done or call.twins):
-            count = await scope.counts.choose(
-                call.digest, caller.wanted(call.twins), self.origins, call.label, is_effect=bool(call.effect)
-            )
-        if not count and call.contestants:
-            count = call.contestants[0].own_count(call.digest)
-        call.count = count or scope.counts.next(call.digest)
-        if call.step and self.stored.by_name and (former := await find_former(call, self.run_name, self.stored)):
-            _, call.digest, call.count = call_parts(former.name)
+        # After `done()` a former call takes no count, since that may be the count of a later equal call.
+        if not (scope.asked_done and await self._take_former(call)):
+            call.count = await self._take_count(call)
+            if self.stored.by_name and not scope.asked_done:
+                await self._take_former(call)
         count = call.count
         if caller.made_for:
             _check_asked_ahead(call)
         site = caller.site if caller.made_for or caller.within else ""
         outer = ",".join([each.id for each in scope.chain[1 : 1 + _OUTER_STEPS]])
-        effect = SKIPPABLE if call.effect and scope.is_skippable else call.effect
+        effect = call.effect
+        if effect and (step := next((each for each in scope.after_done if each.made_for or each.within), None)):
+            effect = f"{SKIPPABLE}/{step.made_for}/{step.site}/{step.within}"
         origin = Origin(caller.made_for, site, call.module, self._module, caller.within, outer, effect)
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
@@ -333,6 +330,22 @@ class Replay:
             self.divergence.asked_for(stored)
         elif call.step and not self.divergence.first_new:
             self.divergence.first_new = call.label
+
+    async def _take_count(self, call: Call) -> int:
+        caller, scope = call.caller, call.caller.scope
+        count = call.count or scope.open_questions.pop((call.digest, caller.made_for), 0)
+        if not count and (scope.asked_done or call.twins):
+            count = await scope.counts.choose(
+                call.digest, caller.wanted(call.twins), self.origins, call.label, is_effect=bool(call.effect)
+            )
+        if not count and call.contestants:
+            count = call.contestants[0].own_count(call.digest)
+        return count or scope.counts.next(call.digest)
+
+    async def _take_former(self, call: Call) -> bool:
+        if former := await find_former(call, self.run_name, self.stored, self.origins):
+            _, call.digest, call.count = call_parts(former.name)
+        return former is not None
 
     async def _look_up(self, call: Call) -> None:
         if outer := call.caller.scope.inside:

@@ -51,7 +51,7 @@ class Scope:
         id: the digest of that name.
         asked: the digests of the names of the calls that were made in it, at any depth.
         unasked: by label, the stored calls that it may yet ask for.
-        is_skippable: its step, or one around it, was called in a block of `done()`.
+        after_done: the callers of its step and of those around it that had asked `done()`, the outermost first.
         has_state: the step, or one around it, has the agent's state as a parameter.
         open_questions: the counts of the questions whose last wait timed out, by digest and by what they are for.
         asked_done: digests of the steps about which `done()` was asked.
@@ -68,7 +68,7 @@ class Scope:
         self._outer: Final[tuple[Scope, ...]] = caller.scope.chain if caller else ()
         self.asked: Final[set[str]] = set()
         self.unasked: Final[dict[str, list[StoredCall]]] = {}
-        self.is_skippable: bool = bool(caller and (caller.made_for or caller.within or caller.scope.is_skippable))
+        self.after_done: tuple[Caller, ...] = caller.scope.after_done + (caller,) * bool(caller.asked) if caller else ()
         self.has_state: Final = has_state
         self.counts: Final = Counts()
         self.order: Final = ResultOrder()

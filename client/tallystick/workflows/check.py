@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn, cast
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.leases.lease import ClaimedLease
-from tallystick.runs.identity import CHILD, IDENTIFIED, call_parts
+from tallystick.runs.identity import ASK, CHILD, IDENTIFIED, call_parts
 from tallystick.runs.log import AgentLog
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
@@ -224,6 +224,7 @@ class _DryExecution(Execution):
         labels = {
             call_parts(name)[0]: None for name, each in stored.by_name.items() if each.id not in self._scope.asked
         }
+        labels.pop(ASK, None)  # No replay asks again whether a step has happened.
         return [each for label in labels for each in await stored.unasked(self._scope, label) if is_open(each)]
 
     async def _unasked_effects(self) -> list[StoredCall]:

@@ -36,6 +36,7 @@ async def cluster(node):
         grant("webhook", "send", namespace, agents=["team/*"]),
         grant("person", "answer", namespace, agents=["team/*"]),
         grant("of-parent", "read", namespace, agents=["team/lead"]),
+        grant("checker", "read", namespace, agents=["team/*"]),
         grant("of-child", "read", namespace, agents=["team/helper"]),
     )
     return node
@@ -170,3 +171,18 @@ async def test_a_worker_stops_when_it_loses_its_rights(cluster):
             await cluster.set_rules()
             with pytest.raises(Denied):
                 await asyncio.wait_for(worker.wait(), WITHIN_S)
+
+
+async def test_the_right_to_read_is_enough_to_check_runs(cluster, monkeypatch):
+    monkeypatch.setattr("tallystick.workflows.execution.WAITING_S", 0.05)
+    async with cluster.connect_as("worker") as client, cluster.connect_as("checker") as reader:
+        async with client.worker(lead, prefix="team/"):
+            run = await client.agent("team/lead").start(lead)
+
+            async def awaits_child():
+                return (await run.info()).awaited
+
+            await until(awaits_child)
+        assert [(each.id, each.is_unchanged) for each in await reader.check_runs(lead, prefix="team/lead")] == [
+            (run.id, True)
+        ]

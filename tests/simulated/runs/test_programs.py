@@ -71,3 +71,16 @@ def test_a_call_after_an_inner_done_belongs_to_the_outer_item(call):
 def test_a_child_keeps_its_place_in_a_race():
     for seed in range(30):
         passes(seed, ["late", "sometimes"], block(("race", [("child", ["plain"])], ["ask"], ["keyed"])))
+
+
+@pytest.mark.slow
+def test_equal_calls_around_done_keep_their_results_when_their_step_gains_a_parameter():
+    for seed in range(12):
+        passes(seed, ["refactored"], block("plain", ("done", ["plain", "plain"], ["once"]), "plain"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("later", ["plain", ("nested", ["plain"]), ("child", ["plain"])], ids=str)
+def test_an_effect_after_a_loop_with_done_is_not_repeated_in_silence(later):
+    for seed in range(12):
+        passes(seed, ["changed"], block("retried", ("done", [], ["once"]), "plain", later))
