@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from tallystick.v1 import workflow_pb2
+from tallystick.workflows import suspension
 from tallystick.workflows.cancellation import Cancellation
+from tallystick.workflows.delays import Delays
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.output import Output
 from tallystick.workflows.waits import Waits
@@ -26,6 +28,13 @@ _save_schedule = _Rows.save_schedule
 def _run_cancelled(seed: int) -> str | None:
     program = tuple(Statement(number, "keyed") for number in range(1, 9))
     failure = run_seed(seed, ["workflow_cancelled"], program, has_node=True)
+    return None if failure is None else failure.problem
+
+
+def _run_deployed(seed: int) -> str | None:
+    calls = enumerate(("plain", "ask_with_timeout", "plain", "receive_with_timeout") * 2, 1)
+    program = tuple(Statement(10 + number, "try", ((Statement(number, kind),), ())) for number, kind in calls)
+    failure = run_seed(seed, ["workflow_deployed"], program, has_node=True)
     return None if failure is None else failure.problem
 
 
@@ -80,6 +89,13 @@ async def _at_once(*_):
 
 
 GUARDS = (
+    Guard(
+        "workflow-attempts", replaced(Delays, "failed_attempts", lambda *_: 0), _run_deployed, ("attempts",), seeds=(1,)
+    ),
+    Guard("workflow-deadline", replaced(Waits, "is_late", _at_once), _run_deployed, ("deadline",)),
+    Guard(
+        "workflow-vault", replaced(suspension, "is_ordinary", lambda _: False), _run_deployed, ("attempts",), seeds=(1,)
+    ),
     Guard(
         "workflow-cancel",
         replaced(Cancellation, "came_before", lambda *_: False),

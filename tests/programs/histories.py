@@ -7,12 +7,14 @@ import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from unittest.mock import patch
 
 from tallystick import Client, RunCancelled, StepStatus
 from tallystick._model.question_names import is_hold
 from tallystick.testing import SimCluster
+from tests.programs.deploys import DeployedProcess, Deploys
 from tests.programs.edits import check_repeats, edited, with_payments
 from tests.programs.execution import FAILURES, Place, caught, execute, outcome_of
 from tests.programs.memory_cluster import MemoryCluster
@@ -30,6 +32,7 @@ OF_WORKFLOWS = (
     "workflow_cancelled",
     "workflow_refactored",
     "workflow_changed",
+    "workflow_deployed",
 )
 """The histories in which the program is a workflow. They need a simulated node."""
 
@@ -261,6 +264,20 @@ class _Histories:
 
         await self._worked("cancelled", dies_at, cancel_run)
 
+    async def workflow_deployed(self) -> None:
+        """Replace the worker again and again in the orderly way. Pauses, counts and deadlines must hold."""
+        async with self._history("deployed", LONG_S) as client:
+            await client.agent(AGENT).start(workflow, id=RUN_ID)
+            deploys = Deploys(self._world)
+            kind = partial(DeployedProcess, deploys, Random(f"deploys {self._seed}"))
+            with deploys.watching():
+                _, error = await self._start(_body(self._program), lambda _: False, kind)
+            if error is not None:
+                raise Broken(f"error: the run raised {error!r}")
+            deploys.check()
+            check_so_far(self._world)
+            await check(self._program, self._world, await _states(client, self._world))
+
     async def _worked(
         self, name: str, dies_at: Callable[[str], bool], *beside: Callable[[Client], Awaitable[None]]
     ) -> None:
@@ -296,7 +313,7 @@ class _Histories:
             raise Broken(f"check: {changed[0]}")
 
     async def _start(
-        self, body: Body, dies_at: Callable[[str], bool], kind: type[Process] = Process
+        self, body: Body, dies_at: Callable[[str], bool], kind: Callable[..., Process] = Process
     ) -> tuple[Process, BaseException | None]:
         process = kind(self._cluster, self._namespace, self._world, dies_at)
         try:

@@ -99,7 +99,8 @@ def step(
             `effect_key` nor `retry_on`. To end the attempts early, use `raise tallystick.GiveUp(error)`.
         retry_on: The error classes to retry. You can also pass a function that gets the error and returns True, False
             or the seconds to wait, up to an hour. By default, all errors are retried except `TypeError`, `NameError`
-            and `AttributeError`. Tallystick's own errors are never retried. See also `tallystick.is_transient`.
+            and `AttributeError`. Tallystick's own errors aren't retried, unless the step of a workflow can't reach a
+            vault or another store. See also `tallystick.is_transient`.
         backoff: The first pause in seconds, which doubles with each attempt up to a minute. You can also pass a
             function that gets the number of the failed attempt and returns the pause. If the error's response has a
             longer `Retry-After`, the step waits for that long, up to an hour.

@@ -5,9 +5,11 @@ claims runs. Each gets an `Execution`, which uses the steps of `tallystick.runs`
 
     arguments.py       reads the stored arguments
     code.py            runs the function, and asks `tallystick._inspection` what its tasks do
-    control.py         adds the last three parts to the path of a call, which is in `runs/replay.py`
+    control.py         adds the parts below to the path of a call, which is in `runs/replay.py`
     waits.py           sleeps, and waits for messages, answers and other runs
+    delays.py          waits for the next attempt at a step, or for a worker with newer code
     suspension.py      gives up the worker when the code only waits
     cancellation.py    delivers a cancel at the same place in every execution
+    step_output.py     withdraws the text of attempts that have failed
     output.py          stores what `emit.py` gets
 """

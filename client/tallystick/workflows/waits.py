@@ -202,7 +202,11 @@ class Waits:
         wait = await self._wait_of(call, timeout_s)
         ref, store = self._store.ref(self._stored.agent), self._store
         request = workflow_pb2.TakeMessageRequest(
-            agent=ref, epoch=self._stored.epoch, step=call.name, actor=store.actor, until_unix_ms=wait.until_unix_ms
+            agent=ref,
+            epoch=self._stored.epoch,
+            step=call.name,
+            actor=store.actor,
+            until_unix_ms=wait.until_unix_ms or 0,
         )
 
         async def has_message() -> bool:

@@ -99,6 +99,8 @@ async def job(agent: Agent, name: str, actions: list[str]) -> str:
             witness.tell("got", agent, site, action, await _act(agent, site, action))
     except asyncio.CancelledError:
         witness.tell("got", agent, f"{name}:cancel", "cancel", await clean_up(site))
+        if agent.name.startswith("plain"):  # If this fails, the run is retried, and its cancel must keep its place.
+            await gamble(f"{name}:cancel")
         raise
     return witness.unique()
 
