@@ -29,7 +29,7 @@ async def think(messages):
     return await model.complete(messages, [track, refund])  # It passes each token to tallystick.emit.
 
 
-@tallystick.workflow
+@tallystick.workflow(strict=True)
 async def review_refund(agent, order):
     """Runs on the order's agent, so `once_per` counts across all chats, and no customer can answer its question."""
     if await refund.done(order):
