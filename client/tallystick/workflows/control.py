@@ -25,12 +25,11 @@ from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Suspended
+from tallystick.workflows.waits import RECEIVE, SLEEP
 
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""
 
-RECEIVE: Final = "agent.receive"
-SLEEP: Final = "agent.sleep"
 WAITS: Final = frozenset({RECEIVE, SLEEP, "run.result", ASK})
 _COUNTED: Final = frozenset({RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read"})
 """Equal calls of these have different outcomes, and only their order says which one is whose."""

@@ -10,16 +10,14 @@ import asyncio
 import logging
 import math
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.notes import DELAY, Note, Notes
 from tallystick.runs.replay import Call
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.suspension import Suspension, Wait
-
-if TYPE_CHECKING:
-    from tallystick.workflows.waits import Waits
+from tallystick.workflows.waits import Waits
 
 STORED_PAUSE_S: Final = 60.0
 """In a workflow, a longer pause between two attempts is stored, and the run gives up its worker."""

@@ -25,12 +25,14 @@ from tallystick.runs.scope import CURRENT, Scope
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.code import Code, retrieve, suspended
-from tallystick.workflows.control import RECEIVE, SLEEP
 from tallystick.workflows.store import Duration, WorkflowStore, milliseconds, unix_ms_of
 from tallystick.workflows.suspension import Suspension, Wait
 from tallystick.workflows.values import Cancelled, RunCancelled, steps_name
 
 T = TypeVar("T")
+
+RECEIVE: Final = "agent.receive"
+SLEEP: Final = "agent.sleep"
 
 _LONGEST_NAP_S: Final = 60.0
 """A sleep looks at cluster time again after this long, since the worker's clock may drift."""

@@ -234,7 +234,7 @@ def misreading(agent):
 def test_the_log_names_the_line_of_a_plain_function_whose_call_has_failed(client, caplog):
     with pytest.raises(tallystick.TallystickError):
         client.agent("misreading").run(misreading)
-    assert f"at {__file__}:{misreading.__wrapped__.__code__.co_firstlineno + 2};" in caplog.text
+    assert f"at {__file__}:{misreading.__wrapped__.__code__.co_firstlineno + 2}: " in caplog.text
 
 
 @tallystick.step(attempts=1)
