@@ -211,7 +211,7 @@ def test_arguments_are_refused_before_anything_happens() -> None:
     def draft(connection: object) -> None:
         happened.append(1)
 
-    with pytest.raises(Invalid, match=r"'connection'.*object.*globals or closures"):
+    with pytest.raises(Invalid, match=r"'connection'.*object.*globals.*identified_by"):
         run(lambda agent: draft(object()))
     with pytest.raises(TypeError):
         run(lambda agent: draft())  # type: ignore[call-arg]
