@@ -189,12 +189,13 @@ def question(found: Question) -> Record:
 def run(info: RunInfo) -> Record:
     """Convert a run in a list."""
     names = {"parent": info.parent and info.parent._asdict(), "awaited": [each._asdict() for each in info.awaited]}
-    return {**fields(info, arguments=None, result=None, error=None), **names}
+    return {**fields(info, arguments=None, result=None, error=None, warnings=None), **names}
 
 
 def whole_run(info: RunInfo) -> Record:
     """Convert a run with its arguments, and its result or error."""
-    return {**run(info), "arguments": info.arguments, "result": info.result, "error": info.error or None}
+    outcome = {"result": info.result, "error": info.error or None, "warnings": list(info.warnings)}
+    return {**run(info), "arguments": info.arguments, **outcome}
 
 
 def schedule(info: ScheduleInfo) -> Record:

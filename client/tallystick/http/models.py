@@ -209,6 +209,7 @@ class Run(RunSummary):
     arguments: Any
     result: Any
     error: str | None
+    warnings: NotRequired[list[str]]
 
 
 class Question(TypedDict):

@@ -12,8 +12,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from tallystick._model import json_records
+from tallystick._model.question_names import is_hold
 from tallystick._rpc.cancellation import cancel_all
-from tallystick.errors import Invalid, Unavailable
+from tallystick.errors import Invalid, NotFound, Reason, Unavailable
 from tallystick.http import limits, models
 from tallystick.http.answers import HEADERS, answer, encoded, page
 from tallystick.http.auth import Auth, admit, admitted_question, auth_of
@@ -170,7 +171,7 @@ async def list_questions(
     async def following() -> AsyncGenerator[Question, None]:
         found = [each async for each in client.questions(agent=agent) if each.agent.startswith(need.prefix)]
         for question in sorted(found, key=_cursor_of):
-            if _cursor_of(question) > cursor and await auth.shows(request, question):
+            if _cursor_of(question) > cursor and not is_hold(question.id) and await auth.shows(request, question):
                 yield question
 
     return await page(
@@ -184,6 +185,9 @@ async def answer_question(
 ) -> None:
     """Answer an open question. The first answer counts, and once the agent has taken it, the question is gone."""
     store = await admit(request, Need("answer", agent, question_id=question))
+    if is_hold(question):  # Its answer can repeat a payment, and an older `allow` takes it for any other question.
+        text = "this question holds a run. An operator decides about it with `tallystick run resolve`"
+        raise NotFound(text, reason=Reason.QUESTION_NOT_FOUND)
     await store.answer(agent, question, body.value, body.cause, idempotency_key, admitted_question(request))
 
 

@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._model.question_names import id_in_workflow
+from tallystick._model.question_names import id_in_workflow, is_hold
 from tallystick.errors import Conflict
 from tallystick.runs.identity import ASK, ONCE, call_name
 from tallystick.runs.log import returning
@@ -24,10 +24,12 @@ _ID_CHARS: Final = 10
 
 
 def is_asked_by_tallystick(question: Question) -> bool:
-    """Return whether it is a question of `Asking.has_happened`, whose answer can repeat an effect.
+    """Return whether it is the question of a hold or of `Asking.has_happened`, whose answer can repeat an effect.
 
     All releases store this text, and it must stay: a worker refuses a stored question that differs from its own.
     """
+    if is_hold(question.id):
+        return True
     text = question.value
     return isinstance(text, str) and text.startswith("Did ") and f" happen? step '{ONCE}" in text.replace('"', "'")
 

@@ -189,3 +189,22 @@ async def test_she_answers_only_her_own_questions_and_never_those_of_tallystick(
         path = f"{CHAT}/questions/{question.id}/answer"
         answer = await http.post(path, json={"value": False}, headers={"Idempotency-Key": "k"})
         assert answer.status_code == (204 if question.id in hers else 403)
+
+
+@tallystick.workflow(name="policy_held", strict=True)
+async def diverging(agent):
+    await agent.append(ops.set("/epoch", agent.epoch))  # Each execution has another one.
+    await agent.ask("Go on?", id="go", timeout_s=0)
+
+
+async def test_no_user_sees_or_decides_the_hold_of_a_run(client):
+    with pytest.raises(TimeoutError):
+        await client.agent(NAME).run(diverging)
+    await client.answer("go", answer=True)
+    with pytest.raises(tallystick.Conflict, match="held"):
+        await client.agent(NAME).run(diverging)
+    (hold,) = await asked(client, 1)
+    async with served(create_app(client, allow=lambda *_: True)) as url, http_client(f"{url}/v1/") as http:
+        assert (await http.get("questions")).json()["items"] == []
+        assert (await http.post(f"{CHAT}/questions/{hold.id}/answer", json={"value": "repeat"})).status_code == 404
+    assert await asked(client, 1) == [hold]
