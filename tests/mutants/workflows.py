@@ -45,7 +45,7 @@ def _cancel_ended_runs_too():
         for run in chosen:
             if run.status is RunStatus.DONE:
                 tables.workflows.save_run(run._replace(status=RunStatus.QUEUED))
-        return cancel(tables, chosen, *args, **options)
+        return cancel(tables, [tables.workflows.run_numbered(run.number) for run in chosen], *args, **options)
 
     return replaced(runs, "cancel_runs", careless)
 
@@ -109,7 +109,7 @@ GUARDS = (
         replaced(leases, "check_epoch", lambda *_, **__: None),
         _run,
         ("workflow writers",),
-        seeds=(2,),
+        seeds=(7,),
     ),
     Guard("workflow-descendants", replaced(_Rows, "linked_descendants", lambda *_: ()), _run, ("workflow progress",)),
     Guard("workflow-suspects", replaced(suspects, "_is_suspect", lambda _: False), _run, ("workflow blame",)),
@@ -131,5 +131,5 @@ GUARDS = (
         _run,
         ("workflow progress: workflow progress: the schedule",),
     ),
-    Guard("workflow-reset", replaced(Output, "add", _add_no_reset), _run, ("workflow output",), seeds=(5, 3)),
+    Guard("workflow-reset", replaced(Output, "add", _add_no_reset), _run, ("workflow output",), seeds=(3, 5)),
 )
