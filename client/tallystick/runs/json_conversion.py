@@ -82,23 +82,29 @@ class Types:
 
     def log_loss(self, owner: str, name: str, value: object, stored: JSON) -> None:
         """Log once if the value of the parameter `name`, or of "return", will not come back as it is."""
-        if name not in self._warned and (found := self._loss(name, value, stored)) is not None:
+        if name not in self._warned and (found := self.loss(name, value, stored)) is not None:
             self._warned.add(name)
             # This is no `warnings.warn`, which a filter can turn into an error of a step that has happened.
             logger.warning("%s: %s", owner, found.advice(name, has_pydantic=_has_pydantic()))
 
-    def convert(self, name: str, value: JSON) -> object:
+    def convert(self, name: str, value: JSON | Shaped) -> object:
         """Return the value of the parameter `name`, or of "return", as it is annotated."""
         try:
             return self.validate(name, value)
         except ValueError as error:
             return self.unfit(name, value, error)
 
-    def unfit(self, name: str, value: JSON, error: ValueError) -> object:
+    def unfit(self, name: str, value: JSON | Shaped, error: ValueError) -> object:
         """Warn that a value does not fit its annotation, and return it as JSON."""
         text = f"the {_place(name)} does not fit its annotation ({type(error).__name__}), and is returned as JSON"
         warnings.warn(f"{self._shown}: {text}", RuntimeWarning, stacklevel=3)
         return without_shape(value)
+
+    def unfit_fields(self, name: str, error: ValueError) -> list[str]:
+        """Return the fields of a model that an error of Pydantic is about. The rest of it may quote the value."""
+        fields = getattr(self._annotation(name), "model_fields", {})
+        places = {each["loc"][:1] for each in getattr(error, "errors", list)()}
+        return [key for key in (field.alias or each for each, field in fields.items()) if (key,) in places]
 
     def validate(self, name: str, value: JSON | Shaped, *, checks_json: bool = False) -> object:
         """Do the same as `convert`, but raise `ValueError` if the value does not fit.
@@ -135,15 +141,16 @@ class Types:
         adapter = self._adapter(wanted)
         return self._from_json.convert(wanted, value) if adapter is None else _validate(adapter, value)
 
-    def _loss(self, name: str, value: object, stored: JSON | Shaped) -> _Loss | None:
+    def loss(self, name: str, value: object, stored: JSON | Shaped) -> _Loss | None:
+        """Return the first part of a value that will not come back as it is, or None."""
         plain = without_shape(stored)
-        if _first_loss(value, plain) is None:  # it is JSON, and gets the type that its annotation asks for
+        is_plain = _first_loss(value, plain) is None  # It is meant to get the type that its annotation asks for.
+        if is_plain and (self.is_json(name) or type(value) in _SCALARS):
             return None
         try:
             copy = decode(encode(plain))
-            return _first_loss(
-                value, self.validate(name, Shaped(copy, stored.shape) if isinstance(stored, Shaped) else copy)
-            )
+            restored = self.validate(name, Shaped(copy, stored.shape) if isinstance(stored, Shaped) else copy)
+            return _first_lost_key(value, restored) if is_plain else _first_loss(value, restored)
         except Exception:  # noqa: BLE001 - validators may raise anything; `convert` reports it once the value is stored
             return None
 
@@ -216,6 +223,23 @@ def _names_payload(wanted: object) -> bool:
 
 
 def _validate(adapter: TypeAdapter[object], value: JSON) -> object:
+    return _with_lists(_validate_lazily(adapter, value))
+
+
+def _with_lists(value: object) -> object:
+    """Replace the iterators that Pydantic makes for an `Iterable`, as in an SDK's messages. They work only once."""
+    if type(value) in _SCALARS:
+        return value
+    if type(value) is dict:
+        return {key: _with_lists(item) for key, item in value.items()}
+    if type(value) is tuple:
+        return tuple(map(_with_lists, value))
+    if type(value) is list or type(value).__name__ == "ValidatorIterator":
+        return list(map(_with_lists, cast("abc.Iterable[object]", value)))
+    return value
+
+
+def _validate_lazily(adapter: TypeAdapter[object], value: JSON) -> object:
     text = encode(value)
     if START_UTF8 in text:
         return adapter.validate_python(value, strict=False)
@@ -359,7 +383,7 @@ def _input_scalar(kind: type, value: JSON) -> object:
 def _other_form(value: JSON) -> JSON:
     """Return the number or truth value that a text spells, the text of an integer, or a whole float as an integer."""
     with suppress(orjson.JSONDecodeError):
-        if isinstance(value, str) and isinstance(spelled := orjson.loads(value), int | float):
+        if isinstance(value, str) and isinstance(spelled := orjson.loads(value.lower()), int | float):
             return spelled
     if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
         return int(value)
@@ -384,11 +408,17 @@ class _Loss(NamedTuple):
 
     returned: type
     restored: type
+    lacks_keys: bool = False
 
     def advice(self, name: str, *, has_pydantic: bool) -> str:
         """Return what happens, and what to do about it."""
         returned, restored = self.returned.__qualname__, self.restored.__qualname__
         place, what = _place(name), "result" if name == "return" else "argument"
+        if self.lacks_keys:
+            return (
+                f"its {place} has a dict with keys that its annotation doesn't list, and a run gets it without them. "
+                "To keep them, annotate it as dict[str, Any]"
+            )
         if self.returned is self.restored:
             return (
                 f"its {place} has a value of type {returned} that is different once it is stored as JSON. "
@@ -416,6 +446,17 @@ def _first_loss(returned: object, restored: object) -> _Loss | None:
     if len(parts) != len(restored_parts):
         return _Loss(kind, kind)
     return next(filter(None, map(_first_loss, parts, restored_parts)), None)
+
+
+def _first_lost_key(plain: object, restored: object) -> _Loss | None:
+    """Do the same for JSON, from which Pydantic removes the keys that a `TypedDict` doesn't have."""
+    if isinstance(plain, dict) and isinstance(restored, dict):
+        if len(restored) < len(plain):
+            return _Loss(dict, dict, lacks_keys=True)
+        plain, restored = list(plain.values()), list(map(restored.get, plain))
+    if isinstance(plain, list) and isinstance(restored, list):
+        return next(filter(None, map(_first_lost_key, plain, restored)), None)
+    return None
 
 
 def _has_zone_rules(time: datetime) -> bool:

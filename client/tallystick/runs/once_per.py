@@ -86,8 +86,8 @@ async def make_with_first_arguments(replay: Replay, call: Call, step_call: StepC
     with the new ones, since it may also have refused them.
     """
     variants, earlier = [step_call], call.found.arguments if call.found is not None else None
-    if earlier is not None and digest_of(dict(earlier)) != step_call.digest:
-        variants.insert(0, step_call.with_given(earlier))
+    if earlier is not None and (first := step_call.with_given(earlier)) is not step_call:
+        variants.insert(0, first)
 
     async def attempt(number: int) -> JSON:
         current = variants[number % len(variants)]

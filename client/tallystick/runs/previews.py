@@ -23,6 +23,14 @@ _LEAST_CHARS: Final = 40
 """A long argument keeps at least this much. It is cut so that it doesn't hide those after it."""
 
 _KNOWN_KINDS: Final = Redaction(kinds=True)
+_CREDENTIAL: Final = re.compile(
+    r"""(://[^\s/:@]*:)[^\s/]+(?=@)"""  # the password in a URL
+    r"""|([?&][\w.-]+=)[^\s&'"]+"""  # any value in its query
+    r"""|(\b(?:Bearer|Basic) |\bsk-)[\w.~+/=-]{12,}"""
+    r"""|((?i:password|passwd|pwd|secret|token|api[_-]?key)(?:=|['"]: ?))(?:'[^']*'?|"[^"]*"?|\S+)"""
+)
+"""Where HTTP clients and database drivers quote credentials in their errors. The one group that matches is kept."""
+_SEARCHED_CHARS: Final = 20 * PREVIEW_CHARS
 _PACKAGE: Final = str(Path(__file__).parents[1]) + os.sep
 _LIBRARY: Final = re.compile(f"(site|dist)-packages|^<frozen|^{re.escape(str(Path(traceback.__file__).parent))}")
 
@@ -39,7 +47,7 @@ def preview_of(arguments: Mapping[str, JSON], guard: Guard | None) -> str:
 
 
 def error_line(error: BaseException, guard: Guard | None, raised: BaseException | None = None) -> str:
-    """Return an error's class, its last place outside libraries, and its message, which is redacted like a preview.
+    """Return an error's class, its last place outside libraries, and its message without secrets and credentials.
 
     Args:
         raised: has the traceback, if the error itself was only wrapped in it.
@@ -53,6 +61,7 @@ def error_line(error: BaseException, guard: Guard | None, raised: BaseException 
     except Exception:  # noqa: BLE001 - the error's own `__str__` has failed
         text = ""
     text = _KNOWN_KINDS.text(text if guard is None else guard.redaction.text(text))
+    text = _CREDENTIAL.sub(r"\1\2\3\4***", text[:_SEARCHED_CHARS])
     return one_line(f"{type(error).__name__}{place}: {_cut(text, PREVIEW_CHARS)}".removesuffix(": "))
 
 

@@ -422,7 +422,7 @@ class Replay:
                 call.name,
                 effect,
                 repeats=repeats,
-                arguments=step_call.given if keeps_arguments else None,
+                arguments=step_call.to_record() if keeps_arguments else None,
                 change=(lambda: changes) if has_state else None,
                 cause="" if step.once_per else call.cause,
                 # The answer to a begin has the key, and shows whether the state in memory is still the newest.

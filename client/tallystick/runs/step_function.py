@@ -13,10 +13,13 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
+import orjson
+
 from tallystick._inspection.closures import file_of
 from tallystick._model.conversion import argument_json, is_argument
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.shaped import Shaped
 from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
@@ -31,6 +34,9 @@ EFFECT_KEY: Final = "effect_key"
 STATE: Final = "state"
 _FILLED: Final = frozenset({EFFECT_KEY, STATE})
 _USUAL_RETRY: Final = RetryPolicy()
+_SHAPES: Final = "$shapes"
+"""The key of the shapes among recorded arguments. No parameter has this name, so older clients ignore it."""
+
 _OWNERS: Final = frozenset({"self", "cls"})
 
 _names: Final[dict[str, frozenset[tuple[str, str]]]] = {}
@@ -183,12 +189,22 @@ class StepCall:
         """Return the name of a step that happens once."""
         return self.step.once_name([self.arguments[name] for name in self.step.once_per])
 
-    def with_given(self, given: Mapping[str, JSON]) -> StepCall:
-        """Return the call with other arguments, which were stored as JSON. Equal ones keep their objects."""
-        convert = self.step.types.convert
+    def to_record(self) -> dict[str, JSON]:
+        """Return the arguments together with their shapes, for `with_given`."""
+        types = self.step.types
+        typed = [name for name in self.arguments if name in self.given and not types.is_json(name)]
+        shapes = {name: shape for name in typed if (shape := types.shapes.shape_of(self.arguments[name]))}
+        return {**self.given, _SHAPES: orjson.dumps(shapes).decode()} if shapes else self.given
+
+    def with_given(self, recorded: Mapping[str, JSON]) -> StepCall:
+        """Return the call with recorded arguments, or itself if it has those. Equal ones keep their objects."""
+        convert, given = self.step.types.convert, dict(recorded)
+        shapes = orjson.loads(str(given.pop(_SHAPES, "{}")))
+        if digest_of(given) == self.digest:
+            return self
         shared = given.keys() & self.given.keys()
         others = [name for name in shared if digest_of(given[name]) != digest_of(self.given[name])]
-        stored = {name: convert(name, given[name]) for name in others}
+        stored = {name: convert(name, Shaped(given[name], shapes.get(name, {}))) for name in others}
         return replace(self, arguments={**self.arguments, **stored}, given={**self.given, **given})
 
     def bound(self, filled: Mapping[str, object]) -> inspect.BoundArguments:

@@ -11,7 +11,7 @@ import inspect
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from random import Random
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast, overload
 
@@ -22,7 +22,6 @@ from tallystick._model.shaped import decode_result, encode_result
 from tallystick._util.caller_thread import Submit
 from tallystick._util.must_await import must_await
 from tallystick._util.signatures import signature
-from tallystick.errors import Invalid
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.outbox.apply_operations import apply_operation
 from tallystick.runs.asking import Asking
@@ -34,7 +33,7 @@ from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.step_function import StepFunction, check_not_generator, is_async
 from tallystick.runs.threads import RunExecutor, watching_threads
-from tallystick.workflows.decorator import Workflow, stored_call
+from tallystick.workflows.decorator import Workflow, arrives_unchanged
 from tallystick.workflows.execution import UnderTest
 
 ResultT = TypeVar("ResultT")
@@ -100,11 +99,12 @@ def run(
         not isinstance(function, Workflow) or "inbox" in signature(function.function).parameters
     ):
         kwargs["inbox"], inbox = inbox, _NO_INBOX
-    if isinstance(function, Workflow) and (function.is_async or _can_be_stored(function, args, kwargs)):
+    # A test may pass a mock or another object to a blocking workflow, which then runs like a plain function.
+    if isinstance(function, Workflow) and (function.is_async or arrives_unchanged(function, args, kwargs)):
         from tallystick.testing.workflows import run_workflow  # It loads the code of clusters.
 
         messages = () if inbox is _NO_INBOX else inbox
-        running = run_workflow(function, args, kwargs, UnderTest(asking.answer, {}), state, messages)
+        running = run_workflow(function, args, kwargs, UnderTest(asking.answer, {}, {}), state, messages)
         if function.is_async:
             return running
         with _portal() as portal:
@@ -151,13 +151,6 @@ def replace_step(step: Callable[..., object], body: Callable[..., object]) -> It
         yield
     finally:
         decorated.replacements.remove(replacement)
-
-
-def _can_be_stored(workflow: Workflow[Any], args: tuple[object, ...], kwargs: Mapping[str, object]) -> bool:
-    """A test may pass a mock to a blocking workflow, which then runs like a plain function."""
-    with suppress(Invalid):
-        return bool(stored_call(workflow, args, kwargs))
-    return False
 
 
 @contextmanager

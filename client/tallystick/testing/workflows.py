@@ -58,7 +58,7 @@ async def run_workflow(
         state.update(final if isinstance(final, dict) else {})
         if error := test.errors.get((run.agent, run.id)):
             raise error
-        return await run.result()
+        return test.results.get((run.agent, run.id), await run.result())
 
 
 class _Driver:

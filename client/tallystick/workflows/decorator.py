@@ -90,19 +90,29 @@ class Workflow(Generic[ResultT]):
         except ValueError as error:
             if not is_strict:
                 return self.types.unfit(name, stored.value if isinstance(stored, Input) else stored, error)
+            fields = ", ".join(self.types.unfit_fields(name, error))
+        detail = f" (missing or wrong: {fields})" if fields else ""
         raise Invalid(
-            f"workflow {self.name}: the argument {name!r} does not fit its annotation. Start a run with another value",
+            f"workflow {self.name}: the argument {name!r} does not fit its annotation{detail}. "
+            "Start a run with another value",
             metadata={"field": name},
         )
 
     def _log_losses(self, arguments: Arguments) -> None:
+        for each in self._with_stored(arguments):
+            self.types.log_loss(f"workflow {self.name}", *each)
+
+    def _with_stored(self, arguments: Arguments) -> list[tuple[str, object, JSON]]:
+        """Return the name of each argument's parameter, its value, and what is stored for it."""
+        found: list[tuple[str, object, JSON]] = []
         args, kwargs = read_arguments(arguments.identity | arguments.details)
         self._mapped(
             None,
             list(zip(arguments.args, args, strict=True)),
             {name: (arguments.kwargs[name], each) for name, each in kwargs.items()},
-            lambda name, pair: self.types.log_loss(f"workflow {self.name}", name, *pair),
+            lambda name, pair: found.append((name, pair[0], pair[1])),
         )
+        return found
 
     def _mapped(
         self, agent: object, args: Sequence[object], kwargs: Mapping[str, object], convert: Callable[[str, Any], object]
@@ -229,6 +239,16 @@ def workflows_in(*starts: object) -> Iterator[Workflow[Any]]:
         elif issubclass(type(item), ModuleType) and id(item) not in seen:
             seen.add(id(item))
             left += object.__getattribute__(item, "__dict__").values()
+
+
+def arrives_unchanged(workflow: Workflow[Any], args: Sequence[object], kwargs: Mapping[str, object]) -> bool:
+    """Return whether these arguments can be stored, and a run would get them as they are."""
+    try:
+        _, arguments = stored_call(workflow, args, kwargs)
+        arguments.to_store()
+    except Invalid:
+        return False
+    return not any(workflow.types.loss(*each) for each in workflow._with_stored(arguments))  # noqa: SLF001
 
 
 def stored_call(

@@ -83,10 +83,12 @@ class UnderTest(NamedTuple):
     Attributes:
         answer: replaces the wait for an answer.
         errors: gets the error of each failed run with its traceback, by the run's agent and id.
+        results: gets what the function of each run has returned, before it becomes JSON.
     """
 
     answer: Callable[[Call, Question, float | None], Awaitable[JSON]]
     errors: dict[tuple[str, str], Exception]
+    results: dict[tuple[str, str], object]
 
 
 UNDER_TEST: Final[ContextVar[UnderTest | None]] = ContextVar("tallystick_under_test", default=None)
@@ -317,6 +319,8 @@ class Execution:
             await self.suspension.check_not_over()
             if self.cancellation.was_missed():  # An earlier execution may have cleaned up.
                 return workflow_pb2.RUN_STATUS_CANCELLED, None
+            if test := UNDER_TEST.get():
+                test.results[self.agent[1], self.id] = result
             return workflow_pb2.RUN_STATUS_DONE, self._workflow.types.result_json(result)
         except BaseException as error:
             if (

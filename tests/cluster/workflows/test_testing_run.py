@@ -5,6 +5,7 @@ from datetime import timedelta
 from unittest.mock import AsyncMock
 
 import pytest
+from pydantic import SecretStr
 
 import tallystick
 from tallystick import ops
@@ -78,6 +79,16 @@ def call_given(agent, function):
 
 def test_a_blocking_workflow_still_takes_arguments_that_are_not_json():
     assert run(call_given, lambda: tallystick.current_run().agent.name) == "test"
+
+
+@tallystick.workflow
+def pair_up(agent, value):
+    return value, value
+
+
+@pytest.mark.parametrize("value", [1, timedelta(days=1), SecretStr("open")])
+def test_a_blocking_workflow_takes_and_returns_objects_without_annotations(value):
+    assert run(pair_up, value) == (value, value)
 
 
 async def test_replacements_nest_and_end_with_their_blocks():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime
 from decimal import Decimal
 from typing import Any, Literal
@@ -9,9 +10,11 @@ from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, PositiveInt, SecretStr
+from typing_extensions import TypedDict
 
 import tallystick
 from tallystick import Invalid, ops
+from tallystick.runs.previews import error_line
 from tallystick.workflows.arguments import Input
 from tallystick_node.cli.json_input import read_argument
 from tallystick_node.consensus.replica import Replica
@@ -130,6 +133,7 @@ async def test_a_strict_run_fails_before_its_code_begins(cluster, client):
         (int, "2.0", 2),
         (float, '"2"', 2.0),
         (bool, '"false"', False),
+        (bool, "False", False),
         (Decimal, "1.10", Decimal("1.10")),
         (dict[str, list[int]], '{"a": ["1"]}', {"a": [1]}),
         (list[str], "[1]", ["1"]),
@@ -196,3 +200,54 @@ async def test_writes_take_objects_and_keys_may_be_numbers(cluster, client):
         await agent.send("other", key="812")
     assert (await agent.start("w", id=7)).id == agent.get_run(7).id == "7"
     assert (await agent.schedule("s", "w", cron="0 7 * * *", timezone=BERLIN)).timezone == "Europe/Berlin"
+
+
+class Said(TypedDict):
+    parts: Iterable[str]
+
+
+def test_a_typed_dict_keeps_its_lists_and_warns_about_keys_that_it_loses(caplog):
+    types, said = types_of(list[Said]), [{"parts": ["a"]}]
+    assert (types.convert("return", types.result_json(said)), caplog.text) == (said, "")
+    types.result_json([{"parts": [], "reasoning": "b"}])
+    assert "keys that its annotation doesn't list" in caplog.text
+
+
+def test_a_strict_run_names_the_fields_that_do_not_fit():
+    async def change_strictly(agent, change: Change): ...
+
+    with pytest.raises(Invalid, match=r"annotation \(missing or wrong: eMail\)"):
+        tallystick.workflow(change_strictly).with_arguments(None, {"args": [{"eMail": []}]}, is_strict=True)
+
+
+@pytest.mark.parametrize("options", [{"once_per": "customer"}, {"identified_by": "customer"}])
+@simulated()
+async def test_an_interrupted_effect_is_repeated_with_the_objects_that_it_began_with(cluster, client, options):
+    @tallystick.step(name=f"patch-{next(iter(options))}", attempts=1, **options)
+    async def patch(customer, things: Things, effect_key):
+        happened.append(check(things)[-1])
+        raise ConnectionError
+
+    async def update(agent):
+        await patch(7, things_with(f"text {len(happened)}"))
+
+    for _ in range(3):
+        with pytest.raises(ConnectionError):
+            await client.agent("a").run(update)
+    assert happened == ["text 0"] * 3
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "for url 'https://shop.test/v1?key=***&sig=***'",
+        "postgres://app:***@db/shop",
+        "Illegal header value b'Bearer ***'",
+        "host=db password=*** port=1",
+        "{'api_key': ***",
+        "Incorrect key: sk-***",
+        "Unexpected token: 7 at http://shop.test:80/a@b, max_tokens=5",
+    ],
+)
+def test_the_logged_line_of_an_error_has_no_credentials(text):
+    assert error_line(OSError(text.replace("***", "open-sesame-12")), None) == f"OSError: {text}"
