@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict, deque
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextvars import ContextVar, copy_context
 from typing import Any, Final, NamedTuple
 
@@ -37,6 +37,20 @@ class MadeCall(NamedTuple):
     is_open: bool = True
 
 
+class Received(NamedTuple):
+    """A message that a contestant has got. `put_back` leaves it for the next `receive`."""
+
+    message: object
+    put_back: Callable[[], None]
+
+
+def record_received(scope: Scope, received: Received | None) -> None:
+    """Record that the calling code has got a message, or with None that it has none to work on."""
+    for each in contestants_in(scope):
+        if received is None or not each.is_stopped:
+            each.received = received
+
+
 def contestants_in(scope: Scope) -> tuple[Contestant, ...]:
     """Return the contestants that the calling code belongs to in this scope, from the innermost race outwards."""
     found = _CONTESTANTS.get()
@@ -55,6 +69,7 @@ class Contestant:
         calls: by their keys.
         is_past_replay: set when it has ended, or makes a call that has no stored outcome.
         waiting_calls: the number of its calls that wait for the rivals to catch up.
+        received: its last message, until it asks for the next one.
     """
 
     def __init__(
@@ -72,6 +87,7 @@ class Contestant:
         self.is_past_replay: Final = asyncio.Event()
         self.is_stopped = False
         self.waiting_calls = 0
+        self.received: Received | None = None
         self._rivals, self._to_replay, self._has_lost = rivals, to_replay, has_lost
         self._earlier = {key: MadeCall(*call) for key, call in (earlier or {}).items()}
         self._to_reach = set(self._earlier)
@@ -157,6 +173,14 @@ class Contestant:
         if not self.is_stopped:
             self.is_stopped = True
             self.task.cancel()
+
+    def put_back_result(self) -> None:
+        """Put back a message that it has only received and returned, since nobody will get its result."""
+        task, received = self.task, self.received
+        has_returned = task.done() and not task.cancelled() and task.exception() is None
+        if received and has_returned and len(self.calls) == 1 and task.result() is received.message:
+            received.put_back()
+            record_received(self.scope, None)
 
     async def stop_as_before(self, winner: Contestant) -> None:
         """Cancel a replayed loser once it is where it was. The winner comes first, since it may need the loser."""

@@ -13,6 +13,7 @@ from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid
 from tallystick.runs.contestants import Contestant
 from tallystick.runs.notes import WINNER
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
@@ -39,8 +40,13 @@ async def first(key: str, coroutines: _Coroutines) -> tuple[str, Any]:
             if isinstance(each, Coroutine):
                 each.close()
         raise
-    name, task = await _Race(scope, race_key, coroutines, to_replay).run()
-    await run.call(scope, f"{FIRST}.winner", race_key, lambda call: keep(call, name))
+    race = _Race(scope, race_key, coroutines, to_replay)
+    try:
+        name, task = await race.run()
+        await run.call(scope, f"{FIRST}.winner", race_key, lambda call: keep(call, name))
+    except asyncio.CancelledError:
+        race.put_back_results()
+        raise
     return name, task.result()
 
 
@@ -97,7 +103,17 @@ class _Race:
                 logger.warning("a loser of agent.first has ended with %s, which is not raised", type(error).__name__)
         if self._winner is None:
             raise asyncio.CancelledError
+        if any(each.received for each in self._losers()):
+            warn_once(
+                "a loser of agent.first was cancelled after it had received a message, and no later receive gets that "
+                "message. Let only agent.receive() take part in the race, and handle the message afterwards"
+            )
         return self._winner, self._contestants[self._winner].task
+
+    def put_back_results(self) -> None:
+        """Keep a message that has won from getting lost if the race itself is cancelled, as by an outer race."""
+        for each in self._contestants.values():
+            each.put_back_result()
 
     def _losers(self) -> list[Contestant]:
         return [each for name, each in self._contestants.items() if name != self._winner]

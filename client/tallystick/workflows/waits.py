@@ -15,6 +15,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.leases.lease import ClaimedLease
+from tallystick.runs.contestants import Received, record_received
 from tallystick.runs.identity import NOTE, call_name
 from tallystick.runs.notes import ASKED, UNSEEN, WAIT
 from tallystick.runs.questions import Question, Questions, check_answer
@@ -138,19 +139,27 @@ class Waits:
         count = spare.pop() if spare else scope.counts.next(digest)
         name = call_name(self._run.name, RECEIVE, digest, count)
         self._unseen[name] = None  # The end of the run puts back a message that was taken and never returned.
+        record_received(scope, None)
+
+        def put_back() -> None:
+            self._unseen[name] = None
+            spare[:] = sorted([*spare, count], reverse=True)
+            if scope.inside and notes.get(UNSEEN, digest_of(name)) is None:  # A later execution skips the step.
+                notes.add(UNSEEN, digest_of(name), {"call": name})
+
         try:
             call = Call(scope.caller(), RECEIVE, digest, is_question=True, count=count)
             message = await self._replay.call(call, lambda _: self._take_message(call, timeout_s))
         except (asyncio.CancelledError, Cancelled):  # If it has taken a message, the next `receive` gets that.
-            spare[:] = sorted([*spare, count], reverse=True)
-            if scope.inside and notes.get(UNSEEN, digest_of(name)) is None:  # A later execution skips the step.
-                notes.add(UNSEEN, digest_of(name), {"call": name})
+            put_back()
             raise
         if self._code.future is not None and self._code.future.done():  # The function has left this task behind.
             raise suspended()
         del self._unseen[name]
         if (note := notes.get(UNSEEN, digest_of(name))) is not None:
             notes.withdraw([note])
+        if message is not None:
+            record_received(scope, Received(message, put_back))
         return message
 
     async def answer(self, call: Call, question: Question, timeout_s: float | None) -> JSON:

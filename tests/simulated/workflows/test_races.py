@@ -383,3 +383,32 @@ async def test_a_race_needs_a_run_and_named_coroutines(cluster, client):
         with pytest.raises(tallystick.Invalid, match="coroutines by name"):
             await race
     assert happened == []
+
+
+@simulated()
+async def test_a_message_that_wins_a_race_which_itself_loses_is_given_back(cluster, client):
+    async def program(agent):
+        has_lost = asyncio.Event()
+
+        async def rival():
+            try:
+                await agent.sleep(100)
+            finally:
+                has_lost.set()
+
+        name, _ = await agent.first(inner=agent.first(message=agent.receive(), rival=rival()), other=has_lost.wait())
+        return [name, await agent.receive(timeout_s=0), await agent.receive(timeout_s=0)]
+
+    await client.agent("a").send("hello")
+    assert await replayed(client, program) == ["other", "hello", None]
+
+
+@simulated()
+async def test_a_loser_that_is_cancelled_with_a_message_gets_a_warning(cluster, client, caplog):
+    async def handle(agent):
+        return await answer_after(await agent.receive(), 5)
+
+    await client.agent("a").send("hello")
+    await replayed(client, lambda agent: agent.first(handled=handle(agent), other=answer_after("", 1)))
+    assert "after it had received a message" in caplog.text
+    caplog.clear()
