@@ -116,10 +116,16 @@ class Divergence:
         if origin.effect.startswith(SKIPPABLE):
             return not call.effect.startswith(IDENTIFIED)
         if not origin.effect:
-            return bool(origin.outer) or not (scope.inside and self._stored.may_be_inside_asked_step(stored, scope))
-        if call.effect.startswith(IDENTIFIED) or origin.effect.startswith(IDENTIFIED):
-            return origin.effect != call.effect  # The option was added or changed, and didn't find this call.
-        return origin.effect == call.effect
+            return not (scope.inside and self._may_be_inner_call(stored, call))
+        if not (call.effect.startswith(IDENTIFIED) or origin.effect.startswith(IDENTIFIED)):
+            return origin.effect == call.effect
+        if origin.effect == call.effect:  # It wasn't found if the step around it has changed.
+            return origin.outer != Origin.of(call.cause).outer
+        return origin.effect.split(".")[:2] != call.effect.split(".")[:2]  # The option was added or changed.
+
+    def _may_be_inner_call(self, stored: StoredCall, call: Call) -> bool:
+        is_known = stored.origin.effect or stored.origin.outer
+        return not is_known and self._stored.may_be_inside_asked_step(stored, call.caller.scope)
 
     async def _after_other_tasks(self, call: Call) -> list[StoredCall]:
         now_s = asyncio.get_running_loop().time
@@ -133,6 +139,11 @@ class Divergence:
         problem = f"it calls {call.label} with other arguments than it did before, so that effect may happen twice"
         if self.first_new not in ("", call.label):
             problem += f". Its first new call was {self.first_new}"
+        if all(self._may_be_inner_call(each, call) for each in passed):
+            problem += (
+                ". The stored call doesn't say whether it was made inside another step. If it was, and the code is "
+                "unchanged, this is a different call, which should be made"
+            )
         decision = await self.decide(call, passed, problem) if self.decide else None
         if decision is None:
             warning = (

@@ -33,7 +33,7 @@ CHILD: Final = "run/"
 """What stands for FUNCTION, or begins it, in the names of notes, questions and child runs."""
 
 IDENTIFIED: Final = "by."
-"""The first part of `Call.effect` for a step with `identified_by`."""
+"""The first part of `Call.effect` for a step with `identified_by`: `by.PARAMETERS.VALUES`, in digests."""
 
 FIRST_RUN: Final = 99_999_999
 """The number of the first run. Each later one has the number below."""

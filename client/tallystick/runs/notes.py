@@ -22,6 +22,7 @@ ASKED: Final = "asked"
 CANCELLED: Final = "cancelled"
 DIVERGED: Final = "diverged"
 KEPT: Final = "kept"
+KEYED: Final = "keyed"
 HELD: Final = "held"
 WINNER: Final = "winner"
 UNSEEN: Final = "unseen"
@@ -41,6 +42,7 @@ _KINDS: Final = {
         UPCAST,
         DIVERGED,
         KEPT,
+        KEYED,
         HELD,
         DELAY,
         _FORGOTTEN,

@@ -21,6 +21,7 @@ import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
@@ -34,9 +35,9 @@ from tallystick.runs.contestants import Contestant, MadeCall, contestants_in
 from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import SKIPPABLE, Origin, Origins
 from tallystick.runs.former_calls import find_former
-from tallystick.runs.identity import ASK, call_name, call_parts
+from tallystick.runs.identity import ASK, call_name, call_parts, stored_label
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
-from tallystick.runs.notes import FAILURE, KEPT, WAIT, Note, Notes
+from tallystick.runs.notes import FAILURE, KEPT, KEYED, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
@@ -192,6 +193,7 @@ class Replay:
         self._agent, self._module = agent, module
         self._gate, self._rng, self._guard = gate, rng, guard
         self._completed: dict[str, int] = {}
+        self._key_readers: set[str] = set()
         self._spare_copies: SpareCopies = {}
 
     async def load(self, steps: Sequence[EarlierStep]) -> None:
@@ -205,6 +207,8 @@ class Replay:
         for note in await self.notes.load(steps):
             if note.kind in (FAILURE, WAIT):
                 self.origins.add(note.value["digest"], note.value["count"], Origin.of(note.value["origin"]), note.seq)
+            elif note.kind == KEYED:
+                self._key_readers.add(note.value["step"])
 
     # The path of a call
 
@@ -407,7 +411,11 @@ class Replay:
             inner.attempt = call.attempts = call.attempts + 1
             # Other steps get the node's key only in those attempts whose begin isn't deferred.
             inner.effect_key = effect_key if step.takes_key or step.once_per else ""
+            if not call.effect and step.identified_by is None:
+                inner.on_key_read = partial(self._key_was_read, call)
             result = await self._call_function(call, inner, lambda: invoke(step_call, inner, filled))
+            if self.reads_key(call.label):
+                await self._store_key_reader(call.label)
             if has_state:
                 changes = state.operations(self._guard)
             return result
@@ -458,6 +466,29 @@ class Replay:
         """Make a note about a call. It is stored before the next call is made."""
         about = {"digest": call.digest, "count": call.count, "origin": call.cause}
         return self.notes.add(kind, call.key, about | value, self.cause)
+
+    # Steps that take their key from `current_run()`
+
+    def reads_key(self, label: str) -> bool:
+        """Return whether a call of this step has read its key in this run, which makes the step an effect."""
+        return bool(self._key_readers) and stored_label(label) in self._key_readers
+
+    def _key_was_read(self, call: Call) -> None:
+        """The note is written beside the running step, since that may never end."""
+        run = call.caller.scope.run
+
+        async def store() -> None:
+            with outside_runs(), suppress(TallystickError):  # The end of the step tries again.
+                await self._store_key_reader(call.label)
+
+        if not (self.reads_key(call.label) or run.has_ended):
+            self._key_readers.add(stored_label(call.label))
+            asyncio.run_coroutine_threadsafe(store(), run.loop)
+
+    async def _store_key_reader(self, label: str) -> None:
+        if self.notes.get(KEYED, key := digest_of(label)) is None:
+            self.notes.add(KEYED, key, {"step": stored_label(label)}, self.cause)
+        await self.notes.write()
 
     # Failures and cancels
 

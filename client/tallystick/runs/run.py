@@ -185,8 +185,10 @@ class Run:
     def _describe(self, caller: Caller, step_call: StepCall) -> Call:
         step, inside, identity = step_call.step, caller.scope.inside, step_call.identity
         call = Call(caller, step.label, call_digest(step.label, inside, identity), step=step_call)
-        if step.takes_key:
-            call.effect = "step" if step.identified_by is None else IDENTIFIED + digest_of([*step.identified_by])
+        if step.identified_by is None:
+            call.effect = "step" if step.takes_key or self.replay.reads_key(step.label) else ""
+        elif step.takes_key:
+            call.effect = f"{IDENTIFIED}{digest_of([*step.identified_by])}.{digest_of(identity)}"
         if step.name is None:
             call.module, call.twins = module_name(step.function), twin_modules(step.function)
             former = former_name(step.function)

@@ -7,7 +7,7 @@ import heapq
 import itertools
 import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -59,6 +59,7 @@ class Scope:
         cancelled: the name of a call that was cancelled, or "".
         attempt: the number of the step's attempt; 0 for the run itself.
         effect_key: the node's key for a decorated step, or "" if it follows from `Run.effect_seed`; otherwise None.
+        on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
     """
 
     def __init__(self, run: Run, inside: str = "", caller: Caller | None = None, *, has_state: bool = False) -> None:
@@ -79,6 +80,7 @@ class Scope:
         self.cancelled = ""
         self.attempt = 0
         self.effect_key: str | None = None
+        self.on_key_read: Callable[[], None] | None = None
 
     @property
     def chain(self) -> tuple[Scope, ...]:

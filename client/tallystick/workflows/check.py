@@ -236,8 +236,13 @@ class _DryExecution(Execution):
         return list(dict.fromkeys(found))
 
     def _is_effect(self, stored: StoredCall) -> bool:
-        if stored.origin.effect or stored.origin.outer:
-            return bool(stored.origin.effect) and not stored.origin.effect.startswith(IDENTIFIED)
-        label = call_parts(stored.name)[0]  # 0.3.0 didn't store which calls are effects.
+        origin, label = stored.origin, call_parts(stored.name)[0]
+        if origin.effect.startswith(IDENTIFIED):
+            return bool(origin.outer)  # It is found only if the step around it is.
+        if origin.effect or self._replay.reads_key(label):
+            return True
+        if origin.outer:
+            return False
+        # 0.3.0 didn't store which calls are effects.
         is_effect = label in EFFECTS or label in _WRITES or label.startswith(CHILD)
         return is_effect and not self._replay.stored.may_be_inside_asked_step(stored, self._scope)

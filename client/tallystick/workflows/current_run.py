@@ -49,8 +49,9 @@ class CurrentRun:
         """An idempotency key that is the same in all attempts at this call of a `tallystick.step`; None outside one.
 
         If the step has the parameter `effect_key`, both are the same. Adding or removing that parameter changes the
-        key. Prefer the parameter for payments and the like: only it marks a step as an effect that a replay must not
-        repeat with other arguments, and lets a step with `once_per` be retried without asking a person.
+        key. Reading the key marks the step as an effect, which a replay must not repeat with other arguments. Prefer
+        the parameter for payments and the like: only with it is the call stored before it begins, and only it lets a
+        step with `once_per` be retried without asking a person.
 
         Raises:
             Invalid: This is a run of a plain function, and the node is of version 0.3.0 or older.
@@ -60,6 +61,8 @@ class CurrentRun:
             return scope.effect_key
         if not scope.run.effect_seed:
             raise Invalid("current_run().effect_key needs upgraded nodes. Give the step the parameter effect_key")
+        if scope.on_key_read:
+            scope.on_key_read()
         return hashlib.sha256(
             "\n".join([scope.run.effect_seed, *scope.run.agent[:2], scope.inside]).encode()
         ).hexdigest()[:_KEY_CHARS]

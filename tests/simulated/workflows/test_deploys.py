@@ -379,3 +379,70 @@ async def test_counted_steps_take_any_arguments_and_must_not_overlap(cluster, cl
 def test_wrong_options_are_refused(options):
     with pytest.raises(Invalid, match=r"identified.by"):
         paying(**options)
+
+
+async def kept(client, run):
+    """Return the result of a run that the check reports, and that is held until a person keeps its stored call."""
+    (checked,) = await client.check_runs(deployed)
+    assert checked.may_repeat
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        await run.resolve("keep")
+        return await run.result(timeout_s=20)
+
+
+@simulated()
+async def test_an_identified_effect_is_held_if_the_step_around_it_has_changed(cluster, client):
+    identified = paying(identified_by="order")
+
+    @tallystick.step
+    async def settle(prompt):
+        if prompt == "new":
+            await identified(8, prompt)
+        return await identified(7, prompt)
+
+    assert await kept(client, await before_deploy(client, lambda _: settle(code.prompt))) == "old"
+    assert [order for order, *_ in bank] == [7, 8]
+
+
+@simulated()
+async def test_an_effect_that_gains_once_per_is_held(cluster, client):
+    steps = {"old": paying(name="gains-once"), "new": paying(name="gains-once", once_per="order")}
+    assert await kept(client, await before_deploy(client, lambda _: steps[code.prompt](7, "paid"))) == "paid"
+    await client.agent("a").send("go on")
+    assert await finished(client, await client.agent("a").start(deployed)) == "paid"
+    assert len(bank) == 1
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@simulated()
+async def test_a_step_that_reads_its_key_from_the_run_is_an_effect(cluster, client, is_killed):
+    @tallystick.step
+    async def transfer(text):
+        bank.append((text, tallystick.current_run().effect_key))
+        if code.hangs:
+            await asyncio.sleep(5)
+            happened.append("hangs")
+            await asyncio.Future()
+        return text
+
+    def body(_):
+        return transfer(code.prompt)
+
+    run = await (killed_in_payment(cluster, client, body) if is_killed else before_deploy(client, body))
+    assert await kept(client, run) == ("new" if is_killed else "old")
+    assert len(keys()) == 1
+
+
+@simulated()
+async def test_a_hold_says_if_the_stored_call_may_be_that_of_another_step(cluster, client, monkeypatch):
+    async def body(agent):
+        await outer(7)
+        await agent.receive()
+        await pay(8, "")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("tallystick.runs.equal_calls.Origin.cause", "")  # 0.3.0 stored no outer steps.
+        run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        assert "inside another step" in (await is_held(run)).detail
