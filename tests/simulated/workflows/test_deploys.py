@@ -446,3 +446,29 @@ async def test_a_hold_says_if_the_stored_call_may_be_that_of_another_step(cluste
         run = await before_deploy(client, body)
     async with client.worker(deployed, strict=True):
         assert "inside another step" in (await is_held(run)).detail
+
+
+@simulated()
+async def test_a_held_run_stays_held_with_a_worker_that_is_not_strict(cluster, client):
+    run = await before_deploy(client, refund)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+    async with client.worker(deployed):
+        await asyncio.sleep(HOLD_S + 10)
+    assert (await run.info()).is_held and len(bank) == 1
+
+
+@simulated()
+async def test_a_new_parameter_with_another_value_than_its_default_makes_a_new_call(cluster, client):
+    @tallystick.step
+    async def quote():
+        return "EUR"
+
+    run = await before_deploy(client, lambda _: quote())
+
+    @tallystick.step
+    async def quote(currency="EUR"):  # noqa: F811
+        return currency
+
+    code.body = lambda _: quote("USD")
+    assert await finished(client, run) == "USD"
