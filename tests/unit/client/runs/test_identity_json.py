@@ -32,3 +32,9 @@ def test_identities_are_those_of_the_release(name):
     stored_then, stored_now = to_json(value), types.result_json(value)
     assert encode(argument_json(types.convert("return", stored_then))) == passed_on
     assert encode(argument_json(types.convert("return", stored_now))) == (of_step if name in FALSIFIED else passed_on)
+
+
+def test_a_time_in_the_repeated_hour_keeps_its_zone():
+    wanted, value = SAMPLES["repeated hour"]
+    types = types_of(wanted)
+    assert repr(types.convert("return", types.result_json(value))) == repr(value)
