@@ -256,8 +256,9 @@ class _CallStream:
                 self._exchange.receive(message)
         except grpc.aio.AioRpcError as error:
             code, details = error.code(), error.details() or "the stream failed"
-        except asyncio.CancelledError:  # the channel was closed, or the event loop ends
-            self._exchange.cancel()
+        except asyncio.CancelledError:  # `close` has cancelled its calls. After a stray cancel, they are retried.
+            self._exchange.fail(details := "the stream was cancelled")
+            self._stream.cancel()
             raise
         finally:
             self.is_closing = True

@@ -184,7 +184,7 @@ class Endpoint:
             self._connecting = asyncio.create_task(_connected(channel))
         task = self._connecting
         done, _ = await asyncio.wait((task,), timeout=timeout_s)  # unlike `wait_for`, `wait` does not cancel the task
-        return bool(done) and task.result() and self.is_connected()
+        return bool(done) and not task.cancelled() and task.result() and self.is_connected()
 
     def unreachable(self) -> Unavailable:
         """Return the error for a failed `connect`."""

@@ -13,18 +13,19 @@ import ssl
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from google.protobuf.message import DecodeError
 
 from tallystick._encryption.pem import load_pem
 from tallystick._rpc.call_limits import FRAME_BYTES
 from tallystick._rpc.frames import FrameConnection
+from tallystick.errors import Unavailable
 from tallystick.v1 import calls_pb2, calls_pb2_grpc
 from tallystick_node.access.guard import Guard
 from tallystick_node.api import limits
 from tallystick_node.api.call_dispatch import CallDispatch, Methods
-from tallystick_node.api.calls import Caller, Context
+from tallystick_node.api.calls import Caller, Context, abort
 from tallystick_node.api.guard.handlers import principal_of
 from tallystick_node.host.frame_server import FrameServer
 
@@ -90,6 +91,15 @@ class _Stream:
     async def serve(self, requests: AsyncIterator[calls_pb2.CallsRequest]) -> None:
         """Run until the client has ended the stream and received its responses."""
         writing = asyncio.get_running_loop().create_task(self._write())
+        serving = cast("asyncio.Task[None]", asyncio.current_task())
+        is_interrupted = False
+
+        def interrupt(_: object) -> None:
+            nonlocal is_interrupted
+            if writing.cancelled():  # Otherwise the stream would take calls, and never answer them.
+                is_interrupted = serving.cancel()
+
+        writing.add_done_callback(interrupt)
         try:
             async for message in requests:
                 if message.wants_frames or message.wants_socket:
@@ -101,7 +111,13 @@ class _Stream:
             self._has_more = False
             self._has_results.set()
             await writing
+        except asyncio.CancelledError:
+            if not is_interrupted or serving.uncancel():
+                raise
+            # A restart could lose the message that was being written. The client repeats its calls on a new stream.
+            await abort(self._context, Unavailable("the node's writer of this stream was cancelled"))
         finally:
+            writing.remove_done_callback(interrupt)
             writing.cancel()
             self._calls.cancel()
             if self._frames is not None:

@@ -74,3 +74,14 @@ async def test_a_run_whose_lease_is_no_longer_watched_is_recovered(cluster, clie
         next(task for task in asyncio.all_tasks() if task.get_coro().__name__ == "_watch_lease").cancel()
         await run.result(timeout_s=10)
     assert caplog.text.count("other code cancelled a task of run") == 1
+
+
+@simulated()
+async def test_a_call_survives_a_cancel_of_the_task_that_connects(cluster, client):
+    async with cluster.connect() as fresh:
+        earlier = asyncio.all_tasks()
+        call = asyncio.ensure_future(fresh.agent("a").update({"n": 1}))
+        await asyncio.sleep(1e-6)
+        next(task for task in asyncio.all_tasks() - earlier if task.get_coro().__name__ == "_connected").cancel()
+        await call
+    assert await client.agent("a").get_state() == {"n": 1}

@@ -309,3 +309,18 @@ async def test_calls_get_a_new_stream_after_a_stray_cancel_of_its_writer() -> No
         writer.cancel()
         await asyncio.wait([writer])
         assert await it.call(b"y", timeout=TIMEOUT_S) == b"<y>"
+
+
+@pytest.mark.parametrize("name", ["_CallStream._read", "_Stream._write"])
+async def test_a_stray_cancel_at_either_end_fails_the_calls_as_undecided(serving, name) -> None:
+    async with serving() as it:
+        call = asyncio.create_task(it.call(b"wait", timeout=TIMEOUT_S))
+        await until(lambda: it.echo.waiting)
+        (task,) = [task for task in asyncio.all_tasks() if task.get_coro().__qualname__ == name]
+        task.cancel()
+        (error,) = await asyncio.gather(call, return_exceptions=True)
+        assert isinstance(error, grpc.aio.AioRpcError)
+        assert error.code() is grpc.StatusCode.UNAVAILABLE
+        assert failure_of(error, writes=True, endpoint="node").maybe_applied
+        await until(lambda: not it.service._streams)
+        assert await it.call(b"y", timeout=TIMEOUT_S) == b"<y>"
