@@ -23,7 +23,7 @@ ALLOWED: Final = {
     "node/tallystick_node/folder/__main__.py": "gc",
     # A simulation must repeat itself, skips idle time, and reports where its tasks are stuck.
     "node/tallystick_node/sim/cluster.py": "gc",
-    "node/tallystick_node/sim/idle_skip.py": ".*",
+    "node/tallystick_node/sim/idle_skip.py": "_fut_waiter|_waiters",
     "node/tallystick_node/sim/time_limit.py": ".*",
 }
 """The names that a file or folder may use all the same."""

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from typing import Final
+from typing import Final, NamedTuple
 
 from tallystick._rpc.call_limits import CUT_OFF_S
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S
 from tallystick._rpc.watch import ask_for_contact, find_node_with_leader
+from tallystick._util.routines import routine
 
 CHECK_EVERY_S: Final = 4.0
 """Interval at which a client checks a node at which it has contexts open."""
@@ -27,6 +28,13 @@ class Contact(enum.Enum):
     HAS_LEADER = enum.auto()
     BETTER_NODE = enum.auto()  # it has no leader, or does not answer, but another node has one
     NO_MAJORITY = enum.auto()  # no node in reach is known to have a leader
+
+
+class AwaitsCheck(NamedTuple):
+    """The routine of a task that sleeps until it checks a node."""
+
+    contacts: LeaderContacts
+    endpoint: Endpoint
 
 
 class LeaderContacts:
@@ -44,7 +52,8 @@ class LeaderContacts:
         """
         pause_s = 0.0 if age_ms >= CUT_OFF_S * 1000 else CHECK_EVERY_S
         while True:
-            await asyncio.sleep(pause_s)
+            with routine(AwaitsCheck(self, endpoint)):
+                await asyncio.sleep(pause_s)
             if len(self._calls.endpoints.all()) > 1 and await self._recent(endpoint) is Contact.BETTER_NODE:
                 return
             pause_s = CHECK_EVERY_S

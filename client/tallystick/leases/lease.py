@@ -407,13 +407,13 @@ class Lease:
         renewals = self._leases.renewals
         while True:
             due_s = renewals.next_time_s(self._confirmed_s, self._ttl_s / RENEWALS)
-            await asyncio.sleep(max(0.0, due_s - self._calls.runtime.clock()))
+            await renewals.sleep(max(0.0, due_s - self._calls.runtime.clock()))
             try:
                 await self._renew(renewals.renew, self.remaining_s or None)
             except Refused:
                 return
             except TallystickError:  # no majority: retry while time is left
-                await asyncio.sleep(min(_PAUSE_S, self.remaining_s))
+                await renewals.sleep(min(_PAUSE_S, self.remaining_s))
 
 
 async def release_lease(

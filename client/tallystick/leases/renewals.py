@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick._rpc import call_limits
+from tallystick._util.routines import routine
 from tallystick.errors import Reason, TallystickError, error_for
 from tallystick.leases.watchdog import Watchdog
 from tallystick.v1 import lease_pb2
@@ -31,6 +32,19 @@ _LEAST_S: Final = 0.001
 
 _LEAST_PERIODS: Final = 0.1
 """A lease is due again after at least this part of its period, since timers are not exact."""
+
+
+class AwaitsRenewal(NamedTuple):
+    """The routine of a task that sleeps until it renews a lease."""
+
+    calls: Calls
+
+
+class SendsRenewals(NamedTuple):
+    """The routine of a task that tries to reach a node with renewals until `ends_s`."""
+
+    calls: Calls
+    ends_s: float
 
 
 class _Renewal(NamedTuple):
@@ -72,6 +86,11 @@ class Renewals:
             self._phase = self._calls.runtime.rng.random()
         return (math.ceil(renewed_s / period_s - self._phase + _LEAST_PERIODS) + self._phase) * period_s
 
+    async def sleep(self, seconds: float) -> None:
+        """Wait for the next attempt to renew a lease."""
+        with routine(AwaitsRenewal(self._calls)):
+            await asyncio.sleep(seconds)
+
     async def renew_single(self, request: lease_pb2.RenewLeaseRequest, timeout_s: float | None) -> None:
         """Renew one lease at once.
 
@@ -109,9 +128,13 @@ class Renewals:
 
     async def _renew_together(self, renewals: list[_Renewal]) -> None:
         request = lease_pb2.RenewLeasesRequest(leases=[each.request for each in renewals])
-        timeout_s = self._remaining_s(min(each.ends_s for each in renewals))
+        ends_s = min(each.ends_s for each in renewals)
+        timeout_s = self._remaining_s(ends_s)
         try:
-            answer = await self._calls.write(lambda node: node.leases.RenewLeases, request, key="", timeout_s=timeout_s)
+            with routine(SendsRenewals(self._calls, ends_s)):
+                answer = await self._calls.write(
+                    lambda node: node.leases.RenewLeases, request, key="", timeout_s=timeout_s
+                )
         except TallystickError as error:
             is_unsupported = error.metadata.get("grpc_status") == "UNIMPLEMENTED"
             if is_unsupported:

@@ -6,6 +6,8 @@
 3. All clocks jump to `LEAD_IN_S` before that event, except those of heartbeats and elections, and the timers of regular
    checks move with them. The rest is simulated, so each check has seen the new time before the event.
 
+A node marks its regular timers with `host/periodic.py`, and a client with `tallystick/_util/routines.py`.
+
 Looking changes nothing: a run without a skipped stretch has the same trace as with skipping turned off.
 """
 # ruff: noqa: SLF001
@@ -21,10 +23,10 @@ from typing import Any, Final, cast
 
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.endpoint import Endpoint
-from tallystick.contexts.leader_contact import Contact, LeaderContacts
+from tallystick._util.routines import ROUTINE
+from tallystick.contexts.leader_contact import AwaitsCheck, Contact, LeaderContacts
 from tallystick.errors import TallystickError
-from tallystick.leases.lease import Lease
-from tallystick.leases.renewals import Renewals
+from tallystick.leases.renewals import AwaitsRenewal, SendsRenewals
 from tallystick_node.core.types import LogRecord
 from tallystick_node.host.periodic import Tick
 from tallystick_node.runtime.node import Node
@@ -36,7 +38,7 @@ from tallystick_node.sim.host import QUICK_SYNC_S, SimHost, SimMachine
 from tallystick_node.sim.loop import ScheduledCall, SimLoop, State
 from tallystick_node.sim.network import Network
 from tallystick_node.sim.node import SimNode
-from tallystick_node.sim.time_limit import TimeLimit, frames_of
+from tallystick_node.sim.time_limit import TimeLimit
 
 QUIET_S: Final = 6.0
 """Time without a change before a skip: longer than the interval of any regular check, and than three elections."""
@@ -297,13 +299,6 @@ def _finish(planning: Coroutine[Any, None, Plan]) -> Plan:
 
 _PERIODIC: Final = {"retention": IdleNode.retention, "payloads": IdleNode.payload_collection}
 
-# A node marks its timers with `Tick`. Those of a client are recognized by the function that waits for them.
-_RENEWS: Final = Lease._renew_until_lost.__code__
-_SENDS: Final = Renewals._renew_together.__code__
-_RETRIES: Final = Calls._unary.__code__
-_CONNECTS: Final = Endpoint.connect.__code__
-_CHECKS_CONTACT: Final = LeaderContacts.until_better_node.__code__
-
 
 @dataclass(slots=True)
 class _SortedTimers:
@@ -351,9 +346,9 @@ def _sort_timers(
             else:
                 finds_nothing = tick.peer_id is None or is_unreachable(process.name, tick.peer_id)
                 (found.repeating if finds_nothing else found.waking).append(timer)
-        elif (task := _task_woken_by(timer, tasks)) is None:
+        elif _task_woken_by(timer, tasks) is None:
             found.others.append(timer)
-        elif process is None and _will_renew(task, is_unreachable):
+        elif isinstance(mark := _routine_of(timer), AwaitsRenewal) and not is_cut_off(mark.calls, is_unreachable):
             found.renewals.append(timer)
         else:
             found.waking.append(timer)
@@ -373,12 +368,11 @@ def _task_woken_by(timer: ScheduledCall, tasks: Mapping[object, asyncio.Task[Any
     return next((tasks.get(future) for future in futures if isinstance(future, asyncio.Future)), None)
 
 
-def _will_renew(task: asyncio.Task[Any], is_unreachable: Callable[[str, str], bool]) -> bool:
-    """Return whether a task sleeps until it renews a lease, and can reach a node."""
-    return any(
-        frame.f_code is _RENEWS and not is_cut_off(frame.f_locals["self"]._calls, is_unreachable)
-        for frame in frames_of(task)[-1:]
-    )
+def _routine_of(timer: ScheduledCall) -> object:
+    """Return the mark of the client's task that the timer wakes, or None."""
+    task, mark = timer.context.get(ROUTINE, (None, None))
+    is_own = timer.process is None and timer.args and timer.args[0] is getattr(task, "_fut_waiter", None)
+    return mark if is_own else None
 
 
 def _is_timeout(timer: ScheduledCall) -> bool:
@@ -403,19 +397,10 @@ def _futile_renewals(loop: SimLoop, is_unreachable: Callable[[str, str], bool]) 
 
     Their attempts fail alike until a fault ends or their time is over, and no node sees them. So they may be skipped.
     """
-    deadlines_s: dict[object, float] = {}
-    for task in loop.tasks_outside_nodes():
-        if getattr(task.get_coro(), "cr_code", None) is not _SENDS:
-            continue
-        frames = frames_of(task)
-        retrying = next((frame.f_locals for frame in frames if frame.f_code is _RETRIES), None)
-        if retrying and frames[-1].f_code in (_RETRIES, _CONNECTS) and is_cut_off(retrying["self"], is_unreachable):
-            deadlines_s[getattr(task, "_fut_waiter", task)] = retrying["retry"].deadline_s
     return {
-        timer: deadline_s
-        for future, deadline_s in deadlines_s.items()
+        timer: mark.ends_s
         for timer in loop.timers()
-        if timer.args and timer.args[0] is future
+        if isinstance(mark := _routine_of(timer), SendsRenewals) and is_cut_off(mark.calls, is_unreachable)
     }
 
 
@@ -434,10 +419,4 @@ def _settled_contact_checks(
         _, last = contacts._checked.get(endpoint, (0.0, None))
         return len(contacts._calls.endpoints.all()) == 1 or is_served or last is Contact.NO_MAJORITY
 
-    sleeping = set()
-    for task in loop.tasks_outside_nodes():
-        frames = frames_of(task)
-        waiting = frames[-1].f_locals if frames and frames[-1].f_code is _CHECKS_CONTACT else None
-        if waiting is not None and is_settled(waiting["self"], waiting["endpoint"]):
-            sleeping.add(getattr(task, "_fut_waiter", task))
-    return {timer for timer in loop.timers() if timer.args and any(timer.args[0] is each for each in sleeping)}
+    return {each for each in loop.timers() if isinstance(mark := _routine_of(each), AwaitsCheck) and is_settled(*mark)}
