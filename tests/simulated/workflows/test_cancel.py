@@ -283,3 +283,32 @@ async def erratic(agent):
 async def test_a_run_that_has_cleaned_up_and_misses_that_place_later_is_not_done(cluster, client, caplog):
     assert await cancelled_after(client, 1, erratic) == "cancelled"
     assert "did not come back to the place" in caplog.text
+
+
+@tallystick.step
+async def toil_in_background():
+    happened.append("toiling")
+    await asyncio.Event().wait()
+
+
+@tallystick.workflow
+async def stopping_its_helper_late(agent):
+    helper = asyncio.create_task(toil_in_background())
+    try:
+        await agent.receive()
+    finally:
+        await asyncio.sleep(0.2)
+        helper.cancel()
+        await agent.sleep(3)
+
+
+@simulated()
+async def test_a_replay_does_not_repeat_a_step_that_the_cleanup_has_cancelled(cluster, client):
+    async with client.worker(stopping_its_helper_late):
+        run = await client.agent("a").start(stopping_its_helper_late)
+        await has_happened("toiling")
+        await run.cancel()
+        await has_status(run, "waiting")
+        with pytest.raises(RunCancelled):
+            await run.result()
+    assert happened == ["toiling"]

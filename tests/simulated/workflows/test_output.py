@@ -9,6 +9,7 @@ import pytest
 import tallystick
 from tallystick import Compacted, Invalid, QuotaExceeded
 from tallystick.workflows import output
+from tallystick.workflows.store import WorkflowStore
 from tallystick_node.core import limits
 from tests.simulated.workflows.harness import happened, has_happened, killed_afterwards, output_of, simulated
 
@@ -136,3 +137,31 @@ async def test_outside_a_workflow_nothing_happens():
     tallystick.usage(tokens=1)
     with pytest.raises(Invalid, match="finite number"):
         tallystick.usage(tokens="many")
+
+
+@tallystick.step
+async def say_last_word():
+    await tallystick.emit("last")
+
+
+@tallystick.workflow
+async def killed_after_last_word(agent):
+    await say_last_word()
+    happened.append("said")
+    await asyncio.sleep(0.5)
+
+
+@simulated()
+async def test_the_output_of_a_step_is_stored_before_its_result(cluster, client, monkeypatch):
+    write = WorkflowStore.write
+
+    async def with_slow_output(store, method, request, *key):
+        await asyncio.sleep(1 if hasattr(request, "batches") else 0)
+        return await write(store, method, request, *key)
+
+    monkeypatch.setattr(WorkflowStore, "write", with_slow_output)
+    run = await client.agent("a").start(killed_after_last_word)
+    async with killed_afterwards(cluster, killed_after_last_word):
+        await has_happened("said")
+    async with client.worker(killed_after_last_word):
+        assert await output_of(run) == [("value", "last"), ("end", "done")]
