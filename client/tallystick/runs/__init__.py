@@ -14,10 +14,13 @@ Example:
 
 Read `replay.py` first: it has the path that every call takes. The other modules, from the program down to the nodes:
 
-    the decorator   step_decorator, step_function, retry, json_conversion, shapes, state
-    a run           lifecycle (begins and ends it), scope, threads, lease, pause, pitfalls (warnings)
-    its calls       run (steps and recorded calls), once_per, asking, questions, child_runs
+    the decorator   step_decorator, step_function, step_types, state
+    its values      json_conversion, shapes, previews
+    its attempts    retry, http_errors
+    a run           lifecycle (begins and ends it), scope, current, threads, lease, pause, pitfalls (warnings)
+    its calls       run (steps and recorded calls), once_per, asking, questions, child_runs, races, contestants
     continuing it   identity (stored names), equal_calls, failures, stored_errors, notes, recorded_arguments
+    changed code    stored_calls, former_calls, divergence
     stored steps    log (those of a run), agent_step (`agent.step`), steps (`agent.steps`), step_values, large_results,
                     turn
 """

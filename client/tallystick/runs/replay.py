@@ -8,8 +8,12 @@ Each call of a run takes the path of `Replay.call`, whether it is a step, a ques
 4. Otherwise make the call, after checking that it repeats no stored effect. A step gets several attempts.
 5. Store the result, or the last attempt's error, before the code sees it.
 
-A call that is cancelled or killed stores no outcome, so the next execution makes it again. A workflow also has to be
-suspended and cancelled, and has output. It adds all that through `Control`.
+A stored failure holds while the code handles it. If an error ends the execution, `to_try_again` picks the failures to
+forget, so that a retry makes those calls again. A call that is cancelled or killed while its function runs stores no
+outcome, so the next execution makes it again. A result that is already on its way to the store survives a cancel.
+
+A workflow also has to be suspended and cancelled, and has output. It adds all that through `Control`. The cancel of a
+whole workflow is remembered: a replay raises it in the same calls, and doesn't make them again.
 """
 
 from __future__ import annotations
@@ -216,7 +220,8 @@ class Replay:
         """Return the stored result of a call, or raise its stored failure. If it has neither, make it.
 
         Args:
-            make: makes the call and stores its result, with `attempt`, `store` or `keep`.
+            make: makes the call and stores its result, with `attempt`, `store` or `keep`. For a step, `run.py` passes
+                `with_retries` around `attempt`.
         """
         with outside_runs():
             await self.begin(call)
@@ -231,7 +236,7 @@ class Replay:
             return result
 
     async def begin(self, call: Call) -> None:
-        """Take the first three steps. Unless the call then has an outcome, it must be made and passed to `end`."""
+        """Identify a call and look it up. Unless it then has an outcome, it must be made and passed to `end`."""
         scope, control = call.caller.scope, self.control
         try:
             if control:

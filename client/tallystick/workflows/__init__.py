@@ -1,7 +1,7 @@
 """Workflows: runs that the store knows, so that workers restart, wake and cancel them.
 
 `decorator.py` names a function, `store.py` starts runs and sends messages, and `handle.py` follows one run. `worker.py`
-claims runs. Each gets an `Execution`, which uses the steps of `tallystick.runs`, `agents/workflow_agent.py`, and:
+claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, `agents/workflow_agent.py`, and:
 
     arguments.py       reads the stored arguments
     code.py            runs the function, and asks `tallystick._inspection` what its tasks do
@@ -10,6 +10,11 @@ claims runs. Each gets an `Execution`, which uses the steps of `tallystick.runs`
     delays.py          waits for the next attempt at a step, or for a worker with newer code
     suspension.py      gives up the worker when the code only waits
     cancellation.py    delivers a cancel at the same place in every execution
+    hold.py            holds a strict run whose replay has diverged
+    saves.py           finds a stored `save` after an upcaster has changed the state
+    failed_children.py retries the children whose errors had ended the run
     step_output.py     withdraws the text of attempts that have failed
     output.py          stores what `emit.py` gets
+
+`check.py` replays open runs before a deploy. `values.py` and `current_run.py` have what programs learn about runs.
 """
