@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
@@ -23,6 +23,7 @@ from tallystick._model.shaped import Shaped
 from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
+from tallystick.runs.forks import EndingForks
 from tallystick.runs.identity import check_label, function_name, once_name
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.retry import GiveUp, RetryPolicy
@@ -219,7 +220,9 @@ class StepCall:
         """Call a plain function and return its result as JSON."""
         bound = self.bound(filled)
         with scope.entered(), self._watching_changes(), Unfreezing():
-            return self._result(self.step.body(*bound.args, **bound.kwargs))
+            with EndingForks() if scope.run.workflow else nullcontext():
+                result = self.step.body(*bound.args, **bound.kwargs)
+            return self._result(result)
 
     async def run_async(self, scope: Scope, filled: Mapping[str, object]) -> JSON:
         """Call a coroutine function and return its result as JSON.
@@ -235,8 +238,10 @@ class StepCall:
         try:
             async with asyncio.timeout(timeout_s) as limit:
                 with renewed_for(timeout_s), scope.entered(), self._watching_changes(), Unfreezing():
-                    result = self.step.body(*bound.args, **bound.kwargs)
-                    return self._result(await result if inspect.isawaitable(result) else result)
+                    with EndingForks() if scope.run.workflow else nullcontext():
+                        result = self.step.body(*bound.args, **bound.kwargs)
+                        result = await result if inspect.isawaitable(result) else result
+                    return self._result(result)
         except TimeoutError:
             if not limit.expired():
                 raise

@@ -19,6 +19,7 @@ from tallystick._inspection.tasks import Survey, gather_around
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.current import CURRENT
+from tallystick.runs.forks import EndingForks
 from tallystick.runs.run import Run
 from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.values import Suspended
@@ -119,7 +120,8 @@ class Code:
     async def _awaited(self, function: Callable[[], Coroutine[Any, Any, object]]) -> object:
         try:
             coroutine = self._coroutine = function()
-            return await self._stepped(coroutine)
+            with EndingForks():
+                return await self._stepped(coroutine)
         except SystemExit as error:  # It would end the event loop, with all other runs.
             raise RuntimeError("the workflow called sys.exit") from error
 
@@ -161,7 +163,8 @@ class Code:
         self._run.threads[self] = threading.get_ident()
         POOL_TASK.set(None)  # A task of another run may have started the worker.
         try:
-            end = functools.partial(future.set_result, function())
+            with EndingForks():
+                end = functools.partial(future.set_result, function())
         except SystemExit:
             end = functools.partial(future.set_exception, RuntimeError("the workflow called sys.exit"))
         except StopIteration as stop:  # No future takes it, so it is replaced as in a coroutine.

@@ -157,3 +157,36 @@ def test_a_forked_child_of_a_worker_can_be_terminated(client, folder, tmp_path):
             assert client.agent("forking").start("forking").result(timeout_s=WITHIN_S) == -signal.SIGTERM
         finally:
             worker.kill()
+
+
+_LEAVING_FORKS = """
+import asyncio, os, signal, sys
+import tallystick
+
+def fork(how):
+    if pid := os.fork():
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    signal.alarm(20)
+    return sys.exit(3) if how == "exit" else int(how)
+
+plain_fork = tallystick.step(fork)
+
+@tallystick.step
+async def async_fork(how):
+    return fork(how)
+
+@tallystick.workflow
+async def leaving_forks(agent):
+    return [await async_fork("error"), await asyncio.to_thread(plain_fork, "7"), fork("exit")]
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it forks")
+def test_a_forked_child_exits_when_it_leaves_the_code_that_forked_it(client, folder, tmp_path):
+    (tmp_path / "leaving.py").write_text(_LEAVING_FORKS)
+    command = [Path(sys.executable).with_name("tallystick"), "work", "leaving.py", "-e", folder]
+    with subprocess.Popen(command, cwd=tmp_path) as worker:
+        try:
+            assert client.agent("leaving").start("leaving_forks").result(timeout_s=WITHIN_S) == [1, 0, 3]
+        finally:
+            worker.kill()
