@@ -281,8 +281,7 @@ class Suspension:
         if self._code.survey().has_time_limit():
             warn_once(
                 f"workflow {self._stored.workflow} waits under a time limit of asyncio or of a future, so it keeps "
-                "its worker, and a later execution doesn't remember the timeout. Use timeout_s, or a race with "
-                "agent.sleep"
+                "its worker, and a later execution doesn't remember the timeout. Use timeout_s instead"
             )
         elif self._awake_looks == _AWAKE_LOOKS and self._code.survey().is_any_at_work():
             warn_once(

@@ -240,3 +240,23 @@ async def test_a_start_in_another_namespace_warns(cluster, client, caplog):
         happened.append(billing)
         await client.agent("orders").run(starts_abroad)
     assert "another namespace or store (billing)" in caplog.text
+
+
+@tallystick.workflow
+async def loops_in_its_cleanup(agent):
+    try:
+        await note("round")
+        await agent.receive()
+    finally:
+        await agent.start(loops_in_its_cleanup)
+
+
+@simulated()
+async def test_force_stops_a_loop_whose_cleanup_starts_the_successor(cluster, client):
+    async with client.worker(loops_in_its_cleanup):
+        run = await client.agent("a").start(loops_in_its_cleanup)
+        for rounds, force in ((1, False), (2, True)):
+            await has_happened("round", rounds)
+            await run.cancel(descendants=True, force=force)
+        await cluster.sleep(5)
+        assert [each.status async for each in client.runs()] == ["cancelled"] * 2
