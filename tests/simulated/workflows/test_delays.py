@@ -127,3 +127,18 @@ async def test_an_old_worker_leaves_unknown_arguments_to_a_newer_one_for_a_time(
     async with client.worker(old_shipping):
         with pytest.raises(TypeError, match="is_gift"):
             await runs[1].result(timeout_s=5)
+
+
+@tallystick.workflow
+async def long_then_short(agent):
+    options = {"name": "delays-mixed", "attempts": 3, "backoff": lambda attempt: 100 if attempt == 1 else 30}
+    await tallystick.step(**options)(_call_provider)(0)
+
+
+@simulated()
+async def test_a_short_pause_after_a_long_one_keeps_the_count(cluster, client):
+    run = await client.agent("a").start(long_then_short)
+    for seconds in (105, 100):
+        async with client.worker(long_then_short, grace_s=1):
+            await cluster.sleep(seconds)
+    assert (await run.status(), happened) == ("failed", ["call"] * 3)

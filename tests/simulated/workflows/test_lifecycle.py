@@ -260,3 +260,20 @@ async def test_force_stops_a_loop_whose_cleanup_starts_the_successor(cluster, cl
             await run.cancel(descendants=True, force=force)
         await cluster.sleep(5)
         assert [each.status async for each in client.runs()] == ["cancelled"] * 2
+
+
+@tallystick.workflow
+async def awaits_a_stranger(agent):
+    await agent.client.agent("stranger").get_run("r").result()
+
+
+@simulated()
+async def test_a_retry_leaves_an_awaited_run_alone_that_is_no_child(cluster, client):
+    async with client.worker(broken_tree, awaits_a_stranger):
+        stranger = await client.agent("stranger").start(broken_tree, 0, id="r")
+        run = await client.agent("a").start(awaits_a_stranger)
+        await has_status(run, "failed")
+        happened.append("repaired")
+        await run.retry()
+        await cluster.sleep(5)
+        assert [await run.status(), await stranger.status()] == ["failed"] * 2
