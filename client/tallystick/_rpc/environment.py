@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 import os
 import secrets
+import socket
 import time
 from collections.abc import Sequence
 from random import Random
@@ -50,6 +51,9 @@ class Environment(Protocol):
     def unix_ms(self) -> int:
         """Return the wall clock time in milliseconds since 1970, for records and for the expiry of claims."""
 
+    def process(self) -> tuple[str, int]:
+        """Return the name of the host and the id of the process."""
+
     def new_key(self) -> str:
         """Return a new idempotency key with 128 random bits."""
 
@@ -85,6 +89,10 @@ class SystemEnvironment:
     def unix_ms(self) -> int:
         """Return the time of the system's wall clock."""
         return time.time_ns() // 1_000_000
+
+    def process(self) -> tuple[str, int]:
+        """Return the name of this host and the id of this process."""
+        return socket.gethostname(), os.getpid()
 
     def new_key(self) -> str:
         """Return a new random key."""

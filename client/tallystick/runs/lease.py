@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import re
-import socket
 from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self
 
+from tallystick._rpc.environment import Environment
 from tallystick.errors import Conflict, Reason, StaleOwner, TallystickError
 from tallystick.leases.lease import ManagedLease
 from tallystick.leases.write_epoch import Upkeep, WriteEpoch
@@ -137,7 +136,7 @@ class RunLease:
 
     def _make(self, wait_s: float) -> ManagedLease:
         calls, ref, actor = self._writer.calls, self._writer.ref, self._writer.actor
-        holder = holder_name(actor, calls.runtime.new_key())
+        holder = holder_name(actor, calls.runtime)
         return ManagedLease(calls.leases, ref, self._own, actor=actor, holder=holder, ttl_s=self._ttl_s, wait_s=wait_s)
 
     def _check_not_left(self, epoch: int) -> None:
@@ -169,9 +168,10 @@ class RunLease:
         return self._lease
 
 
-def holder_name(actor: str, key: str) -> str:
-    """Return the name of a holder in this process, as `run@HOST:PID#KEY`. `key` makes it unique."""
-    return f"{actor[:_HOLDER_PART_CHARS] or 'run'}@{socket.gethostname()[:_HOLDER_PART_CHARS]}:{os.getpid()}#{key[:16]}"
+def holder_name(actor: str, runtime: Environment) -> str:
+    """Return the name of a holder in this process, as `run@HOST:PID#KEY`. The key makes it unique."""
+    host, pid = runtime.process()
+    return f"{actor[:_HOLDER_PART_CHARS] or 'run'}@{host[:_HOLDER_PART_CHARS]}:{pid}#{runtime.new_key()[:16]}"
 
 
 def place_of(holder: str) -> str:

@@ -62,7 +62,7 @@ class PauseLeases:
         self, ref: common_pb2.AgentRef, fence: WriteEpoch, *, holder: str = "", wait_s: float = 0.0
     ) -> ManagedLease:
         """Return one of them, to be acquired."""
-        holder = holder or holder_name(self._actor or "pause", self.calls.runtime.new_key())
+        holder = holder or holder_name(self._actor or "pause", self.calls.runtime)
         return ManagedLease(
             self.calls.leases, ref, fence, actor=self._actor, holder=holder, ttl_s=DEFAULT_TTL_S, wait_s=wait_s
         )

@@ -84,7 +84,7 @@ class Worker:
         self._open_log = open_log
         self._workflows = {each.name: each for each in workflows}
         self._concurrency, self._ttl_s, self._grace_s, self._blocking = concurrency, ttl_s, grace_s, blocking
-        holder = holder_name(store.actor or "worker", self._calls.runtime.new_key())
+        holder = holder_name(store.actor or "worker", self._calls.runtime)
         self._work = workflow_pb2.Work(
             namespace=store.namespace, workflows=self._workflows, prefix=prefix, agent=agent, holder=holder
         )

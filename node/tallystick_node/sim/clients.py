@@ -245,6 +245,9 @@ class SimEnvironment:
     def unix_ms(self) -> int:
         return UNIX_START_MS + int(self._network.loop.time() * 1000)
 
+    def process(self) -> tuple[str, int]:
+        return "sim", 1  # The real ones would change the sizes of messages, and so the trace.
+
     def new_key(self) -> str:
         return self.rng.randbytes(16).hex()
 
