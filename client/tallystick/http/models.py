@@ -209,7 +209,7 @@ class Run(RunSummary):
     arguments: Any
     result: Any
     error: str | None
-    warnings: NotRequired[list[str]]
+    warnings: list[str]
 
 
 class Question(TypedDict):

@@ -200,7 +200,7 @@ async def diverging(agent):
 async def test_no_user_sees_or_decides_the_hold_of_a_run(client):
     with pytest.raises(TimeoutError):
         await client.agent(NAME).run(diverging)
-    await client.answer("go", answer=True)
+    await client.answer("go", value=True)
     with pytest.raises(tallystick.Conflict, match="held"):
         await client.agent(NAME).run(diverging)
     (hold,) = await asked(client, 1)
