@@ -88,7 +88,7 @@ class Checker:
         return [result for name in names if (result := results[name]) is not None]
 
     async def _check(self, agent: str, run_id: str) -> RunCheck | None:
-        """Workers go on meanwhile. So a run that seems changed is read again, unless it has stood still."""
+        """Workers continue meanwhile. So a run that seems changed is read again, unless it has stood still."""
         result, seen = None, None
         for _ in range(_ATTEMPTS):
             try:

@@ -38,7 +38,7 @@ _COMMANDS: Final = {
     "namespaces": "List the namespaces that have agents or contexts.",
     "agent": "Inspect and change agents: logs, states, branches.",
     "work": "Execute the runs of workflows until SIGTERM or Ctrl-C.",
-    "run": "Start, inspect, cancel and retry runs of workflows.",
+    "run": "Start, inspect, check, cancel and retry runs of workflows.",
     "schedule": "List the schedules that start workflows.",
     "questions": "List the open questions of agents, oldest first.",
     "answer": "Answer an open question of an agent.",

@@ -18,7 +18,7 @@ NO_WRITES = {
     "AppendStream": "close flush",  # they report the errors of appends, which have keys
     "BoardView": "add check claims get items keys remove set tasks values",
     "Claim": "end",
-    "Client": "agent close context join_session observe questions runs schedules status statuses "
+    "Client": "agent check_runs close context join_session observe questions runs schedules status statuses "
     "stored_context team verify_contexts watch watch_changed worker",
     "Context": "blame board changes counter flush forget_refused history list map observe on_refused overlaps redo "
     "register resolve set show since text to_json transaction undo unix_ms",

@@ -29,9 +29,9 @@ VERSIONS = {
     "CopyAgent": (3, 3),
     "SetAccess": (3, 3),
     "EraseAgent": (4, 5),
-    "ClaimRuns": (7, 8),
-    **dict.fromkeys(["StartRun", "SuspendRun", "EndRun", "CancelRun", "RetryRun", "ResumeRuns"], (7, 7)),
-    **dict.fromkeys(["PassOnChanges", "RemoveEndedRuns", "AddOutput", "SendMessage", "TakeMessage"], (7, 7)),
+    **dict.fromkeys(["StartRun", "ClaimRuns", "CancelRun", "AddOutput", "RemoveEndedRuns"], (7, 8)),
+    **dict.fromkeys(["SuspendRun", "EndRun", "RetryRun", "ResumeRuns"], (7, 7)),
+    **dict.fromkeys(["PassOnChanges", "SendMessage", "TakeMessage"], (7, 7)),
     **dict.fromkeys(["SetSchedule", "DeleteSchedule", "FireSchedule"], (7, 7)),
 }
 """The versions that read a command without its optional fields, and with all of them. Others need 1."""

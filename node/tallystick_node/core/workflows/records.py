@@ -381,7 +381,7 @@ class WorkflowTables(Protocol):
         """Return runs that ended before a time, the oldest first.
 
         `keeps_needed` leaves out the output of failed runs, the children of open and failed runs, and the first run
-        of a chain that goes on.
+        of a chain that continues.
         """
         ...
 
