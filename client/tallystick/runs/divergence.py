@@ -106,7 +106,10 @@ class Divergence:
     async def passed_over(self, call: Call) -> list[StoredCall]:
         """Return the stored calls that a new effect may be repeating, the oldest first."""
         unasked = await self._stored.unasked(call.caller.scope, call.label)
-        alike = [each for each in unasked if self._is_alike(each, call) and await self.may_have_happened(each)]
+        alike = [each for each in unasked if self._is_alike(each, call)]
+        if call.step and call.step.step.name:
+            alike = await self._stored.made_once(call.caller.scope, call.label) + alike
+        alike = [each for each in alike if await self.may_have_happened(each)]
         return [each for each in alike if self.is_open(each, call)]  # A parallel call may have replaced one meanwhile.
 
     def _is_alike(self, stored: StoredCall, call: Call) -> bool:

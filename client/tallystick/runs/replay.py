@@ -255,7 +255,7 @@ class Replay:
                 await each.admit(call.key, has_outcome=call.has_outcome)
             if control:
                 await control.admit(call)
-            if call.effect and self.stored.by_name and not (call.has_outcome or call.name in self.stored.by_name):
+            if call.effect and not (call.has_outcome or call.name in self.stored.by_name):
                 await self._check_new_effect(call)
             if scope.inside and call.name.startswith(self.run_name):
                 self.stored.add_inner(call.name, Origin.of(call.cause))

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.equal_calls import Origin
-from tallystick.runs.identity import NOTE, call_parts, stored_label
+from tallystick.runs.identity import NOTE, ONCE, call_parts, stored_label
 from tallystick.runs.log import EarlierStep, RunLog
 from tallystick.runs.scope import Scope
 
@@ -40,7 +40,7 @@ class StoredCall:
     @property
     def short_name(self) -> str:
         """Its name without that of the run: `shop.pay:DIGEST:1`."""
-        return ":".join(map(str, call_parts(self.name)))
+        return self.name.removeprefix(ONCE) if self.name.startswith(ONCE) else ":".join(map(str, call_parts(self.name)))
 
 
 class StoredCalls:
@@ -48,11 +48,14 @@ class StoredCalls:
 
     Attributes:
         by_name: those of earlier executions, and those that this one has made inside steps.
+        once_steps: returns the steps with `once_per` and a name that were begun during the run; None if it is new.
     """
 
     def __init__(self, log: RunLog) -> None:
         self.by_name: Final[dict[str, StoredCall]] = {}
+        self.once_steps: Callable[[str], Awaitable[list[EarlierStep]]] | None = None
         self._log = log
+        self._once: dict[str, list[StoredCall]] = {}
         self._earlier: dict[str, list[StoredCall]] = defaultdict(list)
         self._inside: dict[tuple[str, str], dict[StoredCall, None]] = defaultdict(dict)
         self._reading = asyncio.Lock()
@@ -107,6 +110,13 @@ class StoredCalls:
         unread = (each for each in calls if each.origin == Origin())
         await self._with_origins(sorted(unread, key=lambda each: each.step.begun_seq if each.step else 0))
         return [each.name for each in calls if outer_id in each.origin.outer_ids]
+
+    async def made_once(self, scope: Scope, name: str) -> list[StoredCall]:
+        """Return the unasked calls that a step made in this run while it still had `once_per`."""
+        if self.once_steps is not None and name not in self._once:
+            steps = sorted(await self.once_steps(name), key=lambda step: step.begun_seq)
+            self._once[name] = [StoredCall(step.name, digest_of(step.name), step) for step in steps]
+        return _left(scope.chain[0], self._once.get(name, ()))
 
     def may_be_inside_asked_step(self, stored: StoredCall, scope: Scope) -> bool:
         """0.3.0 stored no outer steps. Return whether a call began during a step that this execution has asked for."""

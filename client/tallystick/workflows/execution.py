@@ -27,8 +27,8 @@ from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClaimedLease
 from tallystick.leases.watchdog import WORKFLOW
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking
-from tallystick.runs.identity import NOTE
-from tallystick.runs.log import AgentLog
+from tallystick.runs.identity import NOTE, ONCE
+from tallystick.runs.log import AgentLog, EarlierStep
 from tallystick.runs.pitfalls import cleaned_up_while_waiting
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import Question
@@ -299,6 +299,8 @@ class Execution:
         self._step_output.attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
         kept = [(step.ended_seq, step.name) for step in earlier if step.is_completed and NOTE not in step.name]
         self._last_kept = max(kept, default=(0, ""))[1]
+        if stored.has_run_before:
+            self._replay.stored.once_steps = self._once_steps
         if earlier:
             await self._agent.steps.load(prefix=f"{self.run.name}:")
             await self._replay.load(earlier)
@@ -307,6 +309,10 @@ class Execution:
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
             await self._forget(failure.get("forget", ()))
             await self.children.retry(failure.get("children", ()))
+
+    async def _once_steps(self, name: str) -> list[EarlierStep]:
+        steps = await self._agent_log.earlier(ONCE + name)
+        return [step for step in steps if step.begun_unix_ms >= self._stored.started_unix_ms]
 
     async def _forget(self, names: Collection[str]) -> None:
         await self._replay.notes.forget(self._replay.notes.named(names))

@@ -472,3 +472,16 @@ async def test_a_new_parameter_with_another_value_than_its_default_makes_a_new_c
 
     code.body = lambda _: quote("USD")
     assert await finished(client, run) == "USD"
+
+
+@simulated()
+async def test_a_step_that_has_lost_once_per_is_held(cluster, client):
+    run = await before_deploy(client, lambda _: paying(name="no-longer-once", once_per="order")(7, "old"))
+    code.body = lambda _: paying(name="no-longer-once")(7, "new")
+    (checked,) = await client.check_runs(deployed)
+    assert checked.may_repeat == ("no-longer-once:7",) and "no-longer-once" in str(checked)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        await run.resolve("keep")
+        assert await run.result(timeout_s=20) == "old"
+    assert len(bank) == 1
