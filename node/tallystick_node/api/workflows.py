@@ -368,7 +368,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             _target(request.agent),
             request.number,
             request.epoch,
-            request.wake_unix_ms,
+            self._wake_unix_ms(request),
             request.wants_message,
             tuple(request.questions),
             tuple(request.runs),
@@ -432,6 +432,14 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
     @property
     def _is_upgraded(self) -> bool:
         return self._log.version >= Since.RUN_LIFECYCLE
+
+    def _wake_unix_ms(self, request: pb.SuspendRunRequest) -> int:
+        """A claim begins no time limit while the clocks disagree. Such a run is woken for another claim that does."""
+        run = self._read(lambda: self._rows.run_numbered(min(request.number, MAX_INTEGER)))
+        if run is None or run.epoch != request.epoch or not run.timeout_ms or run.deadline_unix_ms or run.cancel:
+            return request.wake_unix_ms
+        soon_unix_ms = self._log.unix_ms() + round(_UNKNOWN_TIME_S * 1000)
+        return min(request.wake_unix_ms or soon_unix_ms, soon_unix_ms)
 
     def _read(self, look: Callable[[], T]) -> T:
         return self._log.read_or_stop(look)

@@ -105,8 +105,11 @@ def test_no_timer_fires_or_is_set_while_the_clocks_disagree():
             with pytest.raises(Unavailable, match="clocks of the nodes disagree"):
                 await other.agent("new").start(receiving, at=60)
             assert [(run.agent, run.status) async for run in other.runs()] == [("now", "done"), ("later", "queued")]
+            limited = await other.agent("limited").start(receiving, timeout=5)
+            await has_status(limited, "waiting")
             cluster.jump_clock("a", 2 * 86400)
             await has_status(later, "waiting")
+            await has_status(limited, "cancelled")  # Its time limit begins once the clocks agree.
         await cluster.start("c")
 
     play(scenario, nodes=3)
