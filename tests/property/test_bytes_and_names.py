@@ -69,6 +69,7 @@ def test_bytes_in_utf_8_name_the_same_call_of_a_step_as_their_text():
     assert digest_of(argument_json(b"\xff")) != digest_of(argument_json(b"\xfe"))
 
 
+@pytest.mark.slow
 @given(ANY_TEXT)
 @example("")
 @example("0@-")

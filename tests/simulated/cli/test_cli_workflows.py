@@ -95,6 +95,7 @@ async def talk(agent):
     await speak()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_run_is_started_with_arguments_and_shown(cluster, client, says):
     start = ("run", "start", "ann", "echo", "1", "two", "--kwarg", "more=[3]", "--id", "r1")
@@ -149,6 +150,7 @@ async def test_runs_are_listed_with_the_reason_why_they_do_not_run(cluster, clie
         assert (await says(cluster, "run", "start", "a/1", "listen", "--wait")).out == "plain text\n"
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_failed_run_shows_its_error_as_text_and_is_retried(cluster, client, says):
     async with client.worker(fragile):
@@ -164,6 +166,7 @@ async def test_a_failed_run_shows_its_error_as_text_and_is_retried(cluster, clie
     assert (await says(cluster, "run", "show", "ann", "unknown")).code == ExitCode.REFUSED
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_cancel_says_whether_the_run_has_ended(cluster, client, says):
     async with client.worker(listen):
@@ -240,6 +243,7 @@ async def test_text_that_looks_like_a_reference_is_shown_as_it_was_written(clust
         assert "{{secret:env:K}}" in (await says(cluster, "run", "show", "a", "r", *flags)).out
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_held_run_is_listed_and_the_command_in_its_text_resolves_it(cluster, client, says):
     deploys.code.prompt, deploys.code.hangs = "old", False
@@ -255,6 +259,7 @@ async def test_a_held_run_is_listed_and_the_command_in_its_text_resolves_it(clus
     assert "not held" in (await says(cluster, *command)).err
 
 
+@pytest.mark.slow
 @simulated()
 async def test_show_has_the_warning_about_a_repeated_effect(cluster, client, says):
     deploys.code.prompt, deploys.code.hangs = "old", False

@@ -300,6 +300,7 @@ def test_documents_that_are_lost_come_from_the_peers(seed: int, loss: str) -> No
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_document_comes_and_goes_while_a_node_is_away() -> None:
     async def scenario(cluster: SimCluster) -> None:
         cluster.partition(["c"], ["a", "b"])

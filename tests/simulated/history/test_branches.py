@@ -47,6 +47,7 @@ async def names(agent: Agent) -> dict[str, tuple[str, int, int]]:
     return {info.name: (info.parent, info.fork_seq, info.seq) async for info in agent.branches()}
 
 
+@pytest.mark.slow
 def test_a_branch_shares_the_past_and_goes_its_own_way() -> None:
     async def scenario(client: Client, agent: Agent) -> None:
         trial = await agent.fork("trial", at="two")

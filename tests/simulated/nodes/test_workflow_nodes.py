@@ -179,6 +179,7 @@ async def awaiting(agent):
     return await agent.client.agent("awaited").get_run("r").result()
 
 
+@pytest.mark.slow
 def test_the_leader_wakes_the_waiters_that_were_too_many_for_one_command(monkeypatch):
     async def scenario(_cluster, client):
         async with client.worker(receiving, awaiting):

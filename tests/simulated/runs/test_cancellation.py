@@ -205,6 +205,7 @@ def test_a_turn_whose_block_has_ended_is_ended() -> None:
     at_each_point(use, check)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("outcome", ["result", "change", "error"])
 def test_the_outcome_of_an_effect_is_recorded(outcome: str) -> None:
     async def use(client: Client, name: str, mark: Mark) -> None:
@@ -223,6 +224,7 @@ def test_the_outcome_of_an_effect_is_recorded(outcome: str) -> None:
     at_each_point(use, check)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("block", ["lease", "run", "pause"])
 def test_a_step_that_did_not_start_is_recorded_before_a_waiting_client_gets_the_lease(block: str) -> None:
     async def scenario(cluster: SimCluster) -> None:

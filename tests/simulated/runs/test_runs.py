@@ -88,6 +88,7 @@ async def killed(run: Awaitable[object]) -> None:
     await raises(Killed, run)
 
 
+@pytest.mark.slow
 def test_new_code_finds_what_the_old_one_did() -> None:
     async def scenario(client: Client, world: World, steps: Steps) -> None:
         async def support(agent: Agent, tickets: list[int]) -> None:
@@ -390,6 +391,7 @@ def test_a_lease_that_runs_out_in_a_step_does_not_make_it_happen_again() -> None
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_a_run_that_is_cancelled_is_continued() -> None:
     async def scenario(client: Client, world: World, steps: Steps) -> None:
         async def support(agent: Agent) -> str:
@@ -408,6 +410,7 @@ def test_a_run_that_is_cancelled_is_continued() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_a_run_uses_the_lease_of_its_agent() -> None:
     async def scenario(client: Client, world: World, steps: Steps) -> None:
         async def support(agent: Agent) -> int:
@@ -424,6 +427,7 @@ def test_a_run_uses_the_lease_of_its_agent() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_a_step_and_its_change_of_the_state_are_one_entry() -> None:
     async def scenario(client: Client, world: World, steps: Steps) -> None:
         @tallystick.step

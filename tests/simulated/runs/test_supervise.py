@@ -51,6 +51,7 @@ def supervised(client: Client, program: Program, *names: str) -> Supervisor:
     return supervise(client, dict.fromkeys(names or ("a",), program), ttl_s=TTL_S, grace_s=2.0)
 
 
+@pytest.mark.slow
 def test_an_agent_runs_in_one_place_and_goes_on_in_another_when_that_is_stopped() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as here, cluster.connect() as there:
@@ -75,6 +76,7 @@ def test_an_agent_runs_in_one_place_and_goes_on_in_another_when_that_is_stopped(
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_one_that_is_cut_off_is_cancelled_and_runs_elsewhere() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as here:
@@ -92,6 +94,7 @@ def test_one_that_is_cut_off_is_cancelled_and_runs_elsewhere() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_what_fails_is_begun_again_and_what_is_done_is_not() -> None:
     async def scenario(cluster: SimCluster) -> None:
         begun: list[int] = []
@@ -151,6 +154,7 @@ def test_a_program_that_does_not_end_never_runs_twice_in_one_place() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_many_agents_each_for_itself() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async def once(agent: Agent, lease: Lease) -> None:
@@ -368,6 +372,7 @@ def test_while_a_node_is_older_each_supervisor_runs_the_agent(monkeypatch: pytes
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_program_may_take_the_agent_alone_and_fail_often_if_it_gets_on() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async def work(agent: Agent) -> None:

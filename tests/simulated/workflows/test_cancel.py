@@ -302,6 +302,7 @@ async def stopping_its_helper_late(agent):
         await agent.sleep(3)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_replay_does_not_repeat_a_step_that_the_cleanup_has_cancelled(cluster, client):
     async with client.worker(stopping_its_helper_late):

@@ -31,6 +31,7 @@ async def two_keys(agent):
     return [await second_attempt(), await second_attempt()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", [two_keys, tallystick.workflow(two_keys)])
 @simulated()
 async def test_each_call_has_one_key_for_all_its_attempts(cluster, client, function):

@@ -61,6 +61,7 @@ async def test_a_retry_has_new_attempts_and_a_cancel_ends_their_pause(cluster, c
     assert happened == ["call"] * 4 + ["cleanup"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_once", [False, True])
 @simulated()
 async def test_an_interrupted_attempt_is_not_taken_for_a_failed_one(cluster, client, is_once):
@@ -87,6 +88,7 @@ async def short_offer(agent):
     return [each is True for each in got], await agent.receive(timeout_s=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_late", [False, True])
 @simulated()
 async def test_stored_times_decide_a_deadline(cluster, client, is_late):
@@ -113,6 +115,7 @@ async def new_shipping(agent, is_gift=False):
     return "new"
 
 
+@pytest.mark.slow
 @simulated()
 async def test_an_old_worker_leaves_unknown_arguments_to_a_newer_one_for_a_time(cluster, client):
     async with client.worker(old_shipping):
@@ -135,6 +138,7 @@ async def long_then_short(agent):
     await tallystick.step(**options)(_call_provider)(0)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_short_pause_after_a_long_one_keeps_the_count(cluster, client):
     run = await client.agent("a").start(long_then_short)

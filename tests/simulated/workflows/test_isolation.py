@@ -36,6 +36,7 @@ async def with_trouble(agent, trouble):
     return type(error).__name__
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trouble", "error", "attempts"), [("vault", "Unavailable", 2), ("exit", "RuntimeError", 1), ("deep", "Invalid", 1)]
 )
@@ -85,6 +86,7 @@ async def framing(agent, pause_s, failures):
         await framed_text(pause_s, failures)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pause_s", "failures", "text"), [(1, 1, "(10)"), (100, 1, "(10)"), (1, 2, "10")])
 @simulated()
 async def test_readers_keep_the_text_that_counts_in_its_order(cluster, client, pause_s, failures, text):
@@ -128,6 +130,7 @@ async def caught_then_retried(agent):
     return "cleaned"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workflow", [cancelled_then_retried, caught_then_retried])
 @simulated()
 async def test_a_cancel_stays_at_its_place_after_a_retry(cluster, client, workflow):
@@ -147,6 +150,7 @@ async def busy_sender(agent, count):
         await asyncio.sleep(0.2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("runs", "steps"), [(1, 15), (15, 1)])
 @simulated()
 async def test_no_worker_begins_a_step_during_a_pause(cluster, client, runs, steps):
@@ -169,6 +173,7 @@ async def slow_to_ask(agent):
     await agent.ask("Send it to Elm Street?")
 
 
+@pytest.mark.slow
 @simulated()
 async def test_an_erased_run_asks_nothing(cluster, client):
     async with client.worker(slow_to_ask):

@@ -47,6 +47,7 @@ async def ends_of_relay(client):
     return [await client.agent(name).get_run("r").status() for name in ("last", "planned")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("middle", ["kept", "expired", "deleted"])
 @simulated(runs_kept_s=60)
 async def test_a_cancel_passes_ended_runs_and_spares_planned_ones(cluster, client, monkeypatch, middle):
@@ -89,6 +90,7 @@ async def fragile_reader(agent):
     await read_slowly(agent.name)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_only_the_run_that_kills_workers_fails(cluster, client, caplog):
     runs = [await client.agent(name).start(fragile_reader) for name in ("small", "huge", "tiny")]
@@ -112,6 +114,7 @@ async def test_a_stop_that_interrupts_a_step_is_no_lost_worker(cluster, client):
     assert (info.status, info.recoveries) == ("queued", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("caller_stays", [True, False])
 @simulated()
 async def test_workers_leave_a_run_to_its_caller(cluster, client, caller_stays):
@@ -141,6 +144,7 @@ async def test_agent_run_executes_no_earlier_run_and_joins_no_planned_one(cluste
     assert (await call, happened, await planned.status()) == ("go", ["own"], "queued")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("apart_s", [0, 1])
 @simulated()
 async def test_equal_calls_of_agent_run_warn(cluster, client, caplog, apart_s):
@@ -199,6 +203,7 @@ async def back_to_first_price(agent):
     return first.state
 
 
+@pytest.mark.slow
 @simulated()
 async def test_compaction_keeps_an_old_state_that_an_open_run_has_read(cluster, client):
     agent = client.agent("prices")

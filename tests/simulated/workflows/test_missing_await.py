@@ -34,6 +34,7 @@ async def careless(agent, condition):
         await note("paid")
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("condition", CONDITIONS)
 @simulated()
 async def test_a_condition_without_await_fails_the_run(cluster, client, condition):

@@ -112,6 +112,7 @@ async def test_a_loser_makes_no_call_in_the_replay_that_it_had_not_come_to(clust
     assert charged() == ["equal", "last"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_waits_suspend_the_run_and_a_loser_keeps_what_it_has_collected(cluster, client):
     async def program(agent):
@@ -178,6 +179,7 @@ async def test_a_question_that_has_lost_is_not_asked_twice(cluster, client):
         assert await result_of(run) == ["answer", True]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_winner_that_fails_raises_its_error_and_a_retry_continues_only_it(cluster, client):
     @tallystick.step(attempts=1)
@@ -283,6 +285,7 @@ async def test_losers_clean_up_once_wherever_the_worker_is_killed(cluster, clien
     assert sorted(charged()) == sorted([*BOOKED, "last"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [nested_races, races_in_a_step])
 @simulated()
 async def test_a_plain_run_continues_with_the_same_winner(cluster, client, program):
@@ -339,6 +342,7 @@ async def test_a_cancel_at_any_moment_is_replayed_at_the_same_place(cluster, cli
     assert happened[-1] == "cancelled"
 
 
+@pytest.mark.slow
 @simulated()
 async def test_parallel_races_keep_their_own_winners(cluster, client):
     async def race(agent, seconds):
@@ -349,6 +353,7 @@ async def test_parallel_races_keep_their_own_winners(cluster, client):
     assert results == [["step", 0], ["timer", None], ["step", 0.5]]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_wake_up_decides_a_race_only_when_the_loser_is_as_far_as_it_was(cluster, client):
     async def loser(agent):

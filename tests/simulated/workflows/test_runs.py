@@ -71,6 +71,7 @@ async def test_the_runs_of_an_agent_keep_their_order_on_many_workers(cluster, cl
         assert await late.result() == [*range(8), "late"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_waiting_run_keeps_its_turn(cluster, client):
     agent = client.agent("a")

@@ -21,6 +21,7 @@ async def speak_despite_cancels(agent):
     await emit_despite_cancels()
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("name", ["watch for runs", "write the output of runs"])
 @simulated()
 async def test_the_task_is_restarted(cluster, client, name, caplog):

@@ -29,6 +29,7 @@ async def usage_of(client, reported):
     return usage
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("kind", [Usage, dict, SimpleNamespace, make_dataclass("Slots", REPORTED, slots=True)])
 @simulated()
 async def test_the_numbers_of_an_object_are_counted(cluster, client, kind):

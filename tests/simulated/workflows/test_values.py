@@ -97,6 +97,7 @@ async def test_objects_come_back_in_every_execution(cluster, client, size):
     assert (info.result[1], happened) == ({"value": 500}, ["step"])
 
 
+@pytest.mark.slow
 @simulated()
 async def test_only_marked_runs_are_converted_and_the_mark_identifies_nothing(cluster, client, monkeypatch):
     async def result(run_id, copies):
@@ -220,6 +221,7 @@ def test_a_strict_run_names_the_fields_that_do_not_fit():
         tallystick.workflow(change_strictly).with_arguments(None, {"args": [{"eMail": []}]}, is_strict=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"once_per": "customer"}, {"identified_by": "customer"}])
 @simulated()
 async def test_an_interrupted_effect_is_repeated_with_the_objects_that_it_began_with(cluster, client, options):

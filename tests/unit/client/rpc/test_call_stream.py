@@ -218,6 +218,7 @@ async def test_calls_that_wait_for_a_group_can_be_left(serving) -> None:
         assert it.limit._calls == 0
 
 
+@pytest.mark.slow(keep=1)
 async def test_a_call_that_waited_until_little_time_is_left_is_handled_alone(serving, monkeypatch) -> None:
     monkeypatch.setattr(limits, "TOGETHER_FROM_S", TIMEOUT_S / 2)
     async with serving() as it:
@@ -234,6 +235,7 @@ async def test_a_call_that_waited_until_little_time_is_left_is_handled_alone(ser
         assert it.echo.groups[limits.GROUPS :] == [[b"w0", b"w1", b"w2"]]
 
 
+@pytest.mark.slow
 async def test_each_call_ends_at_its_own_deadline(serving) -> None:
     async with serving() as it:
         ended = []

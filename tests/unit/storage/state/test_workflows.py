@@ -179,6 +179,7 @@ def test_checksums_do_not_depend_on_which_characters_python_knows(store, monkeyp
     assert store.now(run).actor == "\U0001fae8" and texts and all(text.isascii() for text in texts)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     "damage",
     [
