@@ -79,9 +79,9 @@ def module_name(function: Callable[..., object]) -> str:
     return module.removesuffix(".__main__")
 
 
-def twin_modules(function: Callable[..., object]) -> frozenset[str]:
+def twin_modules(function: Callable[..., object], name: str = "") -> frozenset[str]:
     """Return the other loaded modules that have a function of the same stored name, as `crm.tasks` for `shop.tasks`."""
-    return _twins(_module_of(function), function_name(function), len(sys.modules))
+    return _twins(_module_of(function), name or function_name(function), len(sys.modules))
 
 
 def without_partial(function: Callable[..., object]) -> Callable[..., object]:

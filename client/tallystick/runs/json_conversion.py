@@ -62,6 +62,7 @@ class Types:
         self._function = function
         self._shown = getattr(function, "__qualname__", "a step")
         self._annotations: dict[str, object] = {}
+        self._is_json: dict[str, bool] = {}
         self._adapters: dict[int, tuple[object, TypeAdapter[object] | None]] = {}
         self._from_json = _FromJson(self._other_class)
         self._from_input = _FromJson(self._other_class, _input_scalar)
@@ -70,7 +71,9 @@ class Types:
 
     def is_json(self, name: str) -> bool:
         """Return whether values of the parameter `name`, or of "return", need no conversion."""
-        return _is_json_type(self._annotation(name))
+        if name not in self._is_json:
+            self._is_json[name] = _is_json_type(self._annotation(name))
+        return self._is_json[name]
 
     def result_json(self, result: object) -> JSON:
         """Return what is stored for a result of the function, and log once if it will not come back as it is."""

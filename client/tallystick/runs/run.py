@@ -190,7 +190,7 @@ class Run:
         elif step.takes_key:
             call.effect = f"{IDENTIFIED}{digest_of([*step.identified_by])}.{digest_of(identity)}"
         if step.name is None:
-            call.module, call.twins = module_name(step.function), twin_modules(step.function)
+            call.module, call.twins = module_name(step.function), twin_modules(step.function, step.label)
             former = former_name(step.function)
             if former and self.replay.origins.has(digest := call_digest(former, inside, identity)):
                 call.label, call.digest = former, digest

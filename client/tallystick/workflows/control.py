@@ -81,6 +81,8 @@ class WorkflowControl:
             await self._suspension.before_making(call.caller.scope)
 
     async def resume_attempts(self, call: Call) -> int:
+        if not self._stored.has_run_before:
+            return 0
         if self._delays.is_pausing(call):
             await self._wait_for_attempt(call, 0)
             call.has_paused = True
