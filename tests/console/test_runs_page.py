@@ -52,6 +52,7 @@ def test_the_page_opens_with_what_the_agent_does_why_it_waits_and_what_it_cost(t
     run.get_by_role("link", name="support/ann/photo").click()
     expect(run).to_contain_text('Result"The photo shows a broken leg')
     run.get_by_role("link", name="child of support/ann").click()
+    expect(status_of(page)).to_have_text("waiting")  # The page of the child has a list of runs too.
     region(page, "Runs").get_by_role("link").last.click()
     expect(run).to_contain_text("run turn-1")
 
