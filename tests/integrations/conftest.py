@@ -15,6 +15,8 @@ import pytest
 from tallystick.testing import LocalCluster
 from tests.cluster.harness.docs import ROOT, Reader
 
+pytest.register_assert_rewrite("tests.integrations.durable_scenario")
+
 # Before any framework is imported. With a key or with tracing, they call their makers or look for cloud credentials.
 for _name in list(os.environ):
     if re.search(r"API_KEY|_TOKEN$|^(ANTHROPIC|AWS|AZURE|CLAUDE|GOOGLE|OPENAI|OTEL|TALLYSTICK)_", _name):

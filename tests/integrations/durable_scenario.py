@@ -1,0 +1,266 @@
+"""One scenario for the adapters of all frameworks, on a simulated cluster. Each adapter subclasses `DurableScenario`.
+
+The adapter's test builds an agent of its framework from `model`, `pay` and `refund`. A refund needs an approval, in the
+framework's own way. The user's message chooses one of the `SCRIPTS`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+from collections import Counter
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import pytest
+
+import tallystick
+from tallystick.testing import SimCluster
+from tests.simulated.workflows.harness import has_status
+
+INPUT_TOKENS, OUTPUT_TOKENS = 10, 3
+"""The usage that the framework's model reports for each reply."""
+
+SCRIPTS = {
+    "buy": [[("pay", 9), ("pay", 9)], [("refund", 5)]],
+    "wait": [[("pay", 1), ("pay", 0)]],
+    "fail": [[("pay", 2)]],
+}
+"""The tool calls of the model's replies, before it answers with text. A payment of 0 never ends."""
+
+_STORED_WITHIN_S = 0.5
+_PARTS = 8
+
+
+class Message(NamedTuple):
+    """A message whose role is "user", "assistant" or "tool". An assistant's message has a number of tool calls."""
+
+    role: str
+    text: str = ""
+    calls: int = 0
+
+
+class ToolCall(NamedTuple):
+    id: str
+    name: str
+    arguments: dict[str, int]
+
+
+@dataclass
+class World:
+    """What has happened outside the store. `finished` has the time at which each call of the model or a tool ended."""
+
+    prompt: str = "Be brief."
+    is_down: bool = True
+    bank: dict[str, int] = field(default_factory=dict)
+    begun: Counter[object] = field(default_factory=Counter)
+    finished: dict[object, float] = field(default_factory=dict)
+
+
+world = World()
+
+
+async def model(messages):
+    """Yield the tokens or the `ToolCall`s of the reply. Like a real service, it refuses a call without a result."""
+    if sum(each.calls for each in messages) != sum(each.role == "tool" for each in messages):
+        raise tallystick.GiveUp(ValueError(f"the tool calls and their results don't match: {messages}"))
+    start = max(at for at, each in enumerate(messages) if each.role == "user")
+    text, results = messages[start].text, sum(each.role == "tool" for each in messages[start:])
+    script = SCRIPTS.get(text, [])
+    number = [0, *itertools.accumulate(map(len, script))].index(results)
+    world.begun[text, number] += 1
+    await asyncio.sleep(1)
+    if number < len(script):
+        for at, (name, amount) in enumerate(script[number]):
+            yield ToolCall(f"{text}-{number}-{at}", name, {"amount": amount})
+    elif text == "fail" and world.is_down:
+        raise tallystick.GiveUp(ConnectionError("the model is down"))
+    else:
+        for token in ("done: ", text):
+            yield token
+            await asyncio.sleep(1)
+    world.finished.setdefault((text, number), _now_s())
+
+
+async def pay(amount: int) -> str:
+    """Pay an amount."""
+    key = tallystick.current_run().effect_key
+    assert key
+    world.begun[key] += 1
+    world.bank[key] = amount
+    await asyncio.sleep(len(world.bank) if amount else 10_000)  # Parallel calls end at different times.
+    world.finished.setdefault(key, _now_s())
+    return f"booked {amount}"
+
+
+async def refund(amount: int) -> str:
+    """Refund an amount."""
+    return await pay(-amount)
+
+
+class DurableScenario:
+    """The tests. A subclass has `turn = staticmethod(workflow)`, which takes the user's text and returns the answer."""
+
+    async def conversation(self, client, name):
+        """Return the stored conversation of the agent with this name, as a list of `Message`."""
+        raise NotImplementedError
+
+    def answer(self, *, approves):
+        """Return the answer to the question about a refund."""
+        return approves
+
+    @pytest.mark.slow
+    @pytest.mark.parametrize("approves", [True, False])
+    def test_an_approval_suspends_the_run_and_nothing_is_repeated(self, approves):
+        async def scenario(cluster, client):
+            async with client.worker(self.turn):
+                run = await client.agent("ann").start(self.turn, "buy")
+                await self._decide(client, run, approves=approves)
+                await self._check_purchase(client, run, approves=approves)
+            assert set(world.begun.values()) == {1}
+            usage = (await run.info()).usage
+            assert (usage["input_tokens"], usage["output_tokens"]) == (3 * INPUT_TOKENS, 3 * OUTPUT_TOKENS)
+
+        simulate(scenario)
+
+    @pytest.mark.slow
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("first", range(1, _PARTS + 1))
+    def test_a_kill_before_any_write_repeats_no_finished_call(self, first):
+        async def scenario(cluster, client, writes):
+            run = await client.agent("ann").start(self.turn, "buy")
+            person = asyncio.create_task(self._decide(client, run, approves=True))
+            result = asyncio.create_task(run.result())
+            async with _mortal_worker(cluster, self.turn, writes) as death:
+                await asyncio.wait([death, result], return_when=asyncio.FIRST_COMPLETED)
+            killed_s = death.result() if death.done() else math.inf
+            async with client.worker(self.turn):
+                await asyncio.gather(person, result)
+                await self._check_purchase(client, run, approves=True)
+            for call, times in world.begun.items():
+                assert times <= (1 if world.finished[call] < killed_s - _STORED_WITHIN_S else 2), (call, writes)
+            return death.done()
+
+        survived = next(writes for writes in itertools.count(first, _PARTS) if not simulate(scenario, writes))
+        assert survived > first
+
+    @pytest.mark.slow
+    @pytest.mark.parametrize("text", ["wait", "buy"], ids=["in a tool", "at the approval"])
+    def test_the_turn_after_a_cancel_works(self, text):
+        async def scenario(cluster, client):
+            async with client.worker(self.turn):
+                run = await client.agent("ann").start(self.turn, text)
+                await cluster.sleep(10)
+                await has_status(run, "waiting" if text == "buy" else "running")
+                await run.cancel()
+                await has_status(run, "cancelled")
+                assert [each async for each in client.questions()] == []
+                for later in ("hello", "bye"):
+                    assert await self._say(client, later) == f"done: {later}"
+            assert len(world.bank) == 2
+            assert set(world.begun.values()) == {1}
+
+        simulate(scenario)
+
+    @pytest.mark.slow
+    @pytest.mark.parametrize("is_older", [False, True])
+    def test_a_retried_turn_pays_once_and_gets_no_other_answer(self, is_older):
+        async def scenario(cluster, client):
+            async with client.worker(self.turn):
+                run = await client.agent("ann").start(self.turn, "fail")
+                await has_status(run, "failed")
+                world.is_down = False
+                if is_older:
+                    assert await self._say(client, "hello") == "done: hello"
+                await run.retry()
+                (result,) = await asyncio.gather(run.result(), return_exceptions=True)
+                assert result == "done: fail" or (is_older and isinstance(result, tallystick.Conflict))
+                assert await self._say(client, "bye") == "done: bye"
+            assert [world.begun[key] for key in world.bank] == [1]
+            said = [each.text for each in await self.conversation(client, "ann") if each.role == "user"]
+            assert sorted(said) == ["bye", "fail", "hello"][: 2 + is_older]
+
+        simulate(scenario)
+
+    async def _say(self, client, text):
+        return await (await client.agent("ann").start(self.turn, text)).result()
+
+    async def _decide(self, client, run, *, approves):
+        while (status := await run.status()) != "waiting":
+            assert not status.has_ended, await run.result()
+            await asyncio.sleep(2)
+        (question,) = [each async for each in client.questions()]
+        assert "refund" in str(question.value)
+        assert list(world.bank.values()) == [9, 9]
+        world.prompt = "Be kind."  # A deploy changes it while the run waits.
+        await client.answer(question.id, self.answer(approves=approves))
+
+    async def _check_purchase(self, client, run, *, approves):
+        assert await run.result() == "done: buy"
+        assert await shown_output(run) == ["done: ", "buy"]
+        assert await self._say(client, "hello") == "done: hello"
+        assert list(world.bank.values()) == [9, 9, -5][: 2 + approves]
+        messages = await self.conversation(client, "ann")
+        texts = [each.text for each in messages if each.role != "tool" and each.text]
+        assert texts == ["buy", "done: buy", "hello", "done: hello"]
+        assert sum(each.calls for each in messages) == sum(each.role == "tool" for each in messages) == 3
+        assert [each async for each in client.questions()] == []
+
+
+def simulate(scenario, *args):
+    """Return the result of `scenario(cluster, client, *args)` in a new world."""
+
+    async def with_client(cluster):
+        async with cluster.connect() as client:
+            return await scenario(cluster, client, *args)
+
+    vars(world).update(vars(World()))
+    with SimCluster(nodes=1, seed=2) as cluster:
+        return cluster.run(with_client, within_s=300)
+
+
+async def shown_output(run):
+    """Return the values that a reader of the output shows in the end."""
+    shown = []
+    async for event in run.output():
+        if event.kind == "reset":
+            shown = [each for each in shown if each.step != event.step]
+        elif event.kind == "value":
+            shown.append(event)
+    return [each.value for each in shown]
+
+
+@asynccontextmanager
+async def _mortal_worker(cluster, workflow, writes):
+    """Run a worker that dies when it is about to send more than so many writes. Yield a future for that time."""
+    client, death, sent = cluster.connect(), asyncio.get_running_loop().create_future(), itertools.count()
+    write = client._calls.write
+
+    def kill():
+        client._calls.closed = worker._is_stopping = True
+        worker._serving.cancel()
+
+    def counted(*args, **options):
+        if next(sent) == writes:
+            kill()
+            death.set_result(_now_s())
+        return write(*args, **options)
+
+    client._calls.write = counted
+    worker = await client.worker(workflow, ttl_s=10).__aenter__()
+    try:
+        yield death
+    finally:
+        del client._calls.write
+        if not death.done():
+            kill()
+        await asyncio.wait([worker._serving])
+        await asyncio.sleep(0.1)  # What the framework writes while it unwinds must fail too.
+        client._calls.closed = False
+        await client.close()
+
+
+def _now_s():
+    return asyncio.get_running_loop().time()
