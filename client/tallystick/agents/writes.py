@@ -72,6 +72,7 @@ async def append(
     expected_seq: int | None,
     idempotency_key: str | None,
     timeout_s: float | None,
+    expected_hash: bytes | None = None,
 ) -> Appended:
     """Append mutations, with a checkpoint after them if that has a name. See `Agent.append_many`."""
     calls, log = writer.calls, (writer.name, writer.branch)
@@ -87,6 +88,7 @@ async def append(
         agent=writer.ref,
         idempotency_key=calls.key(idempotency_key) if key_text(idempotency_key) else calls.ascending_key(),
         expected_seq=expected_seq,
+        expected_hash=expected_hash,
         epoch=writer.fence.epoch,
         actor=writer.actor,
     )

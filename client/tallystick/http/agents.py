@@ -16,7 +16,7 @@ from tallystick.errors import Invalid
 from tallystick.http import models
 from tallystick.http.answers import answer, page
 from tallystick.http.auth import admit, auth_of
-from tallystick.http.conditions import expected_seq, tags
+from tallystick.http.conditions import ConditionalWriter, tags
 from tallystick.http.event_stream import STREAM_ROUTE, EventStream
 from tallystick.http.need import Need
 from tallystick.http.requests import (
@@ -94,10 +94,8 @@ async def append(
     if_match: IfMatch = None,
 ) -> Response:
     """Append one mutation to the log. The first one creates the agent."""
-    log = (await admit(request, Need("write", agent, branch=branch))).client.agent(agent, branch=branch)
-    done = await log.append_many(
-        [_mutation(body)], expected_seq=await expected_seq(log, if_match), idempotency_key=idempotency_key
-    )
+    client = (await admit(request, Need("write", agent, branch=branch))).client
+    done = await ConditionalWriter(client, agent, branch, if_match).append(_mutation(body), idempotency_key)
     return answer(
         {"seq": done.seq, "revision": str(done.revision), "replayed": done.replayed}, headers=tags(done.seq, done.hash)
     )
@@ -128,13 +126,9 @@ async def create_checkpoint(
     if_match: IfMatch = None,
 ) -> Response:
     """Give the end of the log a name."""
-    log = (await admit(request, Need("write", agent, branch=branch))).client.agent(agent, branch=branch)
-    made = await log.checkpoint(
-        body.name,
-        metadata=body.metadata,
-        expected_seq=await expected_seq(log, if_match),
-        idempotency_key=idempotency_key,
-    )
+    client = (await admit(request, Need("write", agent, branch=branch))).client
+    writer = ConditionalWriter(client, agent, branch, if_match)
+    made = await writer.checkpoint(body.name, body.metadata, idempotency_key)
     return answer(json_records.checkpoint(made), status=201, headers=tags(made.seq, made.hash))
 
 

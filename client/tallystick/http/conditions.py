@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from typing import Final
 
 from starlette.requests import Request
 
-from tallystick._model.log import Consistency
-from tallystick.agents.agent import Agent
-from tallystick.errors import Conflict, Invalid, NotFound
+from tallystick._client import Client
+from tallystick._model.json import ObjectLike
+from tallystick._model.log import MAIN, Appended, Checkpoint, Consistency, Mutation
+from tallystick._shared.calls import calls_of
+from tallystick._shared.paged_read import PagedRead
+from tallystick.agents import checkpoints, writes
+from tallystick.errors import Conflict, Invalid, NotFound, Reason, Unavailable
+from tallystick.leases.write_epoch import WriteEpoch
+from tallystick.v1 import common_pb2, state_pb2
 
 STATE_TAG: Final = "State-Tag"
 
@@ -36,22 +41,41 @@ def refuse_other_conditions(request: Request, *, takes_if_match: bool = False) -
             )
 
 
-async def expected_seq(log: Agent, if_match: str | None) -> int | None:
-    """Return the seq in an `If-Match` header, for the nodes to compare. A hash in it is compared here."""
-    if if_match is None:
-        return None
-    if (tag := _TAG.fullmatch(if_match.strip())) is None:
-        raise Invalid(f'If-Match must be one ETag, such as "17", or one {STATE_TAG}', metadata={"field": "If-Match"})
-    seq, head_seq = int(tag["seq"]), 0
-    if tag["hash"] is None:
-        return seq
-    with suppress(NotFound):
-        head = await log.read(paths=["/-"], consistency=Consistency.LINEARIZABLE)  # This path selects next to nothing.
-        head_seq = head.seq
-        # If the log is longer, the nodes refuse the write, or recognize it as a repetition by its key.
-        if head_seq > seq or (head_seq == seq and head.hash.hex().startswith(tag["hash"])):
-            return seq
-    raise Conflict(
-        "the tag belongs to another log, or to one that has been deleted",
-        metadata={"head_seq": str(head_seq), "expected_seq": str(seq)},
-    )
+class ConditionalWriter:
+    """Writes to a log if it matches an `If-Match` header. The nodes compare the tag when they apply the write."""
+
+    def __init__(self, client: Client, agent: str, branch: str, if_match: str | None) -> None:
+        tag = _TAG.fullmatch((if_match or "").strip())
+        if if_match is not None and tag is None:
+            text = f'If-Match must be one ETag, such as "17", or one {STATE_TAG}'
+            raise Invalid(text, metadata={"field": "If-Match"})
+        self._seq, self._hash = (int(tag["seq"]), bytes.fromhex(tag["hash"] or "")) if tag else (None, b"")
+        log, calls = client.agent(agent, branch=branch), calls_of(client)
+        ref = common_pb2.AgentRef(namespace=log.namespace, agent=agent, branch="" if branch == MAIN else branch)
+        self._writer = writes.Writer(calls, ref, log.name, log.branch, WriteEpoch(), calls.actor)
+
+    async def append(self, mutation: Mutation, key: str | None) -> Appended:
+        """Append a mutation, as `Agent.append_many` does."""
+        return await writes.append(self._writer, [mutation], None, None, self._seq, key, None, await self._safe_hash())
+
+    async def checkpoint(self, name: str, metadata: ObjectLike | None, key: str | None) -> Checkpoint:
+        """Create a checkpoint, as `Agent.checkpoint` does."""
+        writer = self._writer
+        request = writes.checkpoint_request(name, metadata, writer.calls.observing.record(writer.name, writer.branch))
+        request.expected_hash = await self._safe_hash()
+        return await checkpoints.create(writer, request, self._seq, key, None)
+
+    async def _safe_hash(self) -> bytes:
+        """Return the hash of the tag, once it is certain that no node would ignore it."""
+        if self._hash:
+            read = PagedRead(self._writer.calls, Consistency.LINEARIZABLE, None)
+            request = state_pb2.ReadRequest(agent=self._writer.ref, digest_only=True)
+            try:
+                head = await read.send(lambda node: node.state.Read, request)
+            except NotFound:
+                metadata = {"head_seq": "0", "expected_seq": str(self._seq)}
+                raise Conflict("the tag belongs to a log that doesn't exist any more", metadata=metadata) from None
+            if not head.can_expect_hash:
+                text = f"a {STATE_TAG} works only once all nodes are upgraded to the version of this server"
+                raise Unavailable(text, reason=Reason.BEHIND, advice="Send the ETag until then.")
+        return self._hash

@@ -319,6 +319,7 @@ class AppendRequest(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     CHECKPOINT_FIELD_NUMBER: _builtins.int
+    EXPECTED_HASH_FIELD_NUMBER: _builtins.int
     idempotency_key: _builtins.str
     """Retries with the same key take effect only once. At most 64 bytes."""
     expected_seq: _builtins.int
@@ -326,6 +327,10 @@ class AppendRequest(_message.Message):
     epoch: _builtins.int
     """Fencing token of the writer's lease. 0 means no lease, which is refused as StaleOwner while the lease is held."""
     actor: _builtins.str
+    expected_hash: _builtins.bytes
+    """Refused as Conflict unless the hash of the log's last mutation begins with these bytes. Older nodes ignore it, so
+    look at `ReadResponse.can_expect_hash` first.
+    """
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -346,10 +351,11 @@ class AppendRequest(_message.Message):
         epoch: _builtins.int = ...,
         actor: _builtins.str = ...,
         checkpoint: Global___CheckpointRequest | None = ...,
+        expected_hash: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "agent", b"agent", "checkpoint", b"checkpoint", "expected_seq", b"expected_seq"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "agent", b"agent", "checkpoint", b"checkpoint", "epoch", b"epoch", "expected_seq", b"expected_seq", "idempotency_key", b"idempotency_key", "mutations", b"mutations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "agent", b"agent", "checkpoint", b"checkpoint", "epoch", b"epoch", "expected_hash", b"expected_hash", "expected_seq", b"expected_seq", "idempotency_key", b"idempotency_key", "mutations", b"mutations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
@@ -545,6 +551,7 @@ class ReadResponse(_message.Message):
     STATE_DIGEST_FIELD_NUMBER: _builtins.int
     OPEN_TURN_FIELD_NUMBER: _builtins.int
     STATE_VERSION_FIELD_NUMBER: _builtins.int
+    CAN_EXPECT_HASH_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     state: _builtins.bytes
     """JSON text"""
@@ -559,6 +566,8 @@ class ReadResponse(_message.Message):
     """with `last_turn`: first seq of the open turn, or 0"""
     state_version: _builtins.int
     """schema version of the state at `seq`; 0: no schema"""
+    can_expect_hash: _builtins.bool
+    """with `digest_only`: all nodes check the `expected_hash` of writes"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -583,10 +592,11 @@ class ReadResponse(_message.Message):
         state_digest: _builtins.bytes = ...,
         open_turn: _builtins.int = ...,
         state_version: _builtins.int = ...,
+        can_expect_hash: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "hash", b"hash", "header", b"header", "open_turn", b"open_turn", "seq", b"seq", "state", b"state", "state_digest", b"state_digest", "state_version", b"state_version", "tail", b"tail", "tail_truncated", b"tail_truncated", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_expect_hash", b"can_expect_hash", "checkpoint", b"checkpoint", "hash", b"hash", "header", b"header", "open_turn", b"open_turn", "seq", b"seq", "state", b"state", "state_digest", b"state_digest", "state_version", b"state_version", "tail", b"tail", "tail_truncated", b"tail_truncated", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -669,6 +679,7 @@ class CheckpointRequest(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     OBSERVED_FIELD_NUMBER: _builtins.int
+    EXPECTED_HASH_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     step: _builtins.int
     metadata: _builtins.bytes
@@ -679,6 +690,8 @@ class CheckpointRequest(_message.Message):
     expected_seq: _builtins.int
     epoch: _builtins.int
     actor: _builtins.str
+    expected_hash: _builtins.bytes
+    """as in AppendRequest"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -698,10 +711,11 @@ class CheckpointRequest(_message.Message):
         epoch: _builtins.int = ...,
         actor: _builtins.str = ...,
         observed: _common_pb2.Observed | None = ...,
+        expected_hash: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "agent", b"agent", "expected_seq", b"expected_seq", "observed", b"observed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "agent", b"agent", "epoch", b"epoch", "expected_seq", b"expected_seq", "idempotency_key", b"idempotency_key", "metadata", b"metadata", "name", b"name", "observed", b"observed", "pending_calls", b"pending_calls", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "agent", b"agent", "epoch", b"epoch", "expected_hash", b"expected_hash", "expected_seq", b"expected_seq", "idempotency_key", b"idempotency_key", "metadata", b"metadata", "name", b"name", "observed", b"observed", "pending_calls", b"pending_calls", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015

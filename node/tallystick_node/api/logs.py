@@ -191,7 +191,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         # Until every member reads an append with a checkpoint, the client takes the checkpoint afterwards.
         if request.HasField("checkpoint") and version >= Since.APPEND_CHECKPOINTS:
             checkpoint = _checkpoint_command(request.checkpoint, time_unix_ms=now_ms, actor=actor)
-            checkpoint = replace(checkpoint, target=target, expected_seq=None, epoch=0)
+            checkpoint = replace(checkpoint, target=target, expected_seq=None, expected_hash=b"", epoch=0)
         command = Append(
             time_unix_ms=now_ms,
             target=target,
@@ -201,6 +201,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
             actor=actor,
             schemas=self._reads.registry.position(target.namespace),  # `core` refuses it if there are newer ones
             checkpoint=checkpoint,
+            expected_hash=request.expected_hash,
         )
         return RequestedAppend(command, request.mutations, request.idempotency_key)
 
@@ -335,6 +336,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
             hash=state.hash,
             time_unix_ms=state.time_unix_ms,
             state_version=state_version,
+            can_expect_hash=request.digest_only and self._log.version >= Since.EXPECTED_HASHES,
         )
         if state.checkpoint is not None:
             response.checkpoint.CopyFrom(checkpoint_infos(self._log, self._reads, [state.checkpoint])[0])

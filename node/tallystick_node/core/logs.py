@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from tallystick.errors import Invalid, QuotaExceeded, Refused
+from tallystick.errors import Conflict, Invalid, QuotaExceeded, Refused
 from tallystick_node.core import checks, leases, limits, payloads, schemas
 from tallystick_node.core.causality import record_observations
 from tallystick_node.core.editable_state import EditableState
@@ -45,6 +45,7 @@ class Append:
         schemas: position of the newest schema that the mutations were validated against.
         head: hash of the log's last mutation when the new state was validated; None if it was not.
         checkpoint: a checkpoint of this log to take after the mutations; both or none. It has no key and no conditions.
+        expected_hash: refuse the append unless the hash of the log's last mutation begins with this.
     """
 
     time_unix_ms: int
@@ -57,6 +58,7 @@ class Append:
     schemas: int = 0
     head: bytes | None = None
     checkpoint: Checkpoint | None = None
+    expected_hash: bytes = b""
 
     def check(self) -> None:
         checks.check_target(self.target)
@@ -87,6 +89,7 @@ class Checkpoint:
     actor: str = ""
     payloads: tuple[bytes, ...] = ()
     observed: bytes = b""
+    expected_hash: bytes = b""
 
     def check(self) -> None:
         checks.check_target(self.target)
@@ -217,6 +220,8 @@ def append(tables: Tables, command: Append) -> Applied:
     schemas.check_validated_against(tables, command.target, log.hash, command.schemas, command.head)
     leases.check_epoch(tables, command.target, command.epoch)
     checks.check_expected_seq(command.expected_seq, log.seq)
+    if command.expected_hash:
+        _check_expected_hash(command.expected_hash, log)
     if not command.mutations:
         raise Invalid("an append needs at least one mutation", metadata={"field": "mutations"})
     payloads.check_mutations(tables, command.target.namespace, command.mutations)
@@ -263,9 +268,17 @@ def take_checkpoint(tables: Tables, command: Checkpoint) -> Applied:
     leases.check_epoch(tables, command.target, command.epoch)
     checks.check_checkpoint_is_new(tables, log, command.name)
     checks.check_expected_seq(command.expected_seq, log.seq)
+    if command.expected_hash:
+        _check_expected_hash(command.expected_hash, log)
     payloads.check(tables, command.target.namespace, command.payloads, {})
     taken = _add_checkpoint(tables, log, command, tables.document(log))
     return Applied(CheckpointResult(taken.position, taken), (taken,))
+
+
+def _check_expected_hash(expected: bytes, log: LogRecord) -> None:
+    if not log.hash.startswith(expected):
+        text = "the log ends with another mutation than the expected one, so it may have been deleted and begun again"
+        raise Conflict(text, metadata={"head_seq": str(log.seq)})
 
 
 def delete_agent(tables: Tables, command: DeleteAgent) -> Applied:

@@ -112,8 +112,8 @@ def _command(
 
 COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
     [
-        _command(logs.Append, logs.append, checkpoint=Since.APPEND_CHECKPOINTS),
-        _command(logs.Checkpoint, logs.take_checkpoint),
+        _command(logs.Append, logs.append, checkpoint=Since.APPEND_CHECKPOINTS, expected_hash=Since.EXPECTED_HASHES),
+        _command(logs.Checkpoint, logs.take_checkpoint, expected_hash=Since.EXPECTED_HASHES),
         _command(logs.DeleteAgent, logs.delete_agent),
         _command(agent_deletions.DeleteAgents, agent_deletions.delete_agents, Since.REMOVALS),
         _command(checkpoint_deletions.DeleteCheckpoints, checkpoint_deletions.delete_checkpoints, Since.REMOVALS),

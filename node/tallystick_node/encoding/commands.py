@@ -259,6 +259,8 @@ def _append_request(command: Append) -> log_pb2.Command:
     body.mutations.extend([mutation.raw for mutation in command.mutations])
     if command.expected_seq is not None:
         body.expected_seq = command.expected_seq
+    if command.expected_hash:
+        body.expected_hash = command.expected_hash
     return message
 
 
@@ -296,6 +298,7 @@ def _decode_append(time_unix_ms: int, message: log_pb2.Append) -> Append:
         message.schemas,
         message.head if message.HasField("head") else None,
         _decode_checkpoint(message.checkpoint, time_unix_ms=time_unix_ms) if message.HasField("checkpoint") else None,
+        message.expected_hash,
     )
 
 

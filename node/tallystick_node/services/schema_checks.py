@@ -255,7 +255,7 @@ class SchemaChecks:
         if state is None:
             return replace(command, schemas=position)
         head = state.log.hash
-        if command.expected_seq in {None, state.log.seq}:
+        if command.expected_seq in {None, state.log.seq} and head.startswith(command.expected_hash):
             self._check_state(command, state)
         return replace(command, schemas=position, head=head)
 

@@ -5,6 +5,7 @@ from datetime import timedelta, timezone
 import pytest
 
 from tallystick import ops
+from tallystick.agents.writes import Writer
 from tallystick.http import limits
 from tests.cluster.http.routes import NEEDS
 from tests.support.http_api import refusal
@@ -171,6 +172,21 @@ async def test_a_state_tag_does_not_survive_a_deletion(http, client, path, body)
     assert new["etag"] == old["etag"] == '"1"'
     first, again = [(await write(new["state-tag"])).raise_for_status().headers["state-tag"] for _ in range(2)]
     assert first == again == (await http.get("agents/a/state")).headers["state-tag"]
+
+
+@pytest.mark.parametrize(("path", "body"), [("log", {"kind": "note"}), ("checkpoints", {"name": "c"})])
+async def test_a_state_tag_holds_if_the_agent_is_replaced_just_before_the_write(http, client, monkeypatch, path, body):
+    async def send_late(*arguments):
+        monkeypatch.undo()
+        await client.agent("a").delete()
+        await client.agent("a").append(ops.set("/n", 2))
+        return await Writer.send(*arguments)
+
+    tag = (await http.post("agents/a/log", json=setting("/n", 1))).headers["state-tag"]
+    monkeypatch.setattr(Writer, "send", send_late)
+    assert refusal(await http.post(f"agents/a/{path}", json=body, headers={"If-Match": tag})) == (412, "SEQ_CONFLICT")
+    found = await client.agent("a").read()
+    assert (found.seq, found.state, found.checkpoint) == (1, {"n": 2}, None)
 
 
 async def test_no_write_ignores_a_condition(http, client):

@@ -16,7 +16,8 @@ from tallystick_node.storage.state.events import CHECKPOINT_REMAINS
 from tests.unit.encoding.test_recorded_bytes import SAMPLES
 
 VERSIONS = {
-    "Append": (1, 2),
+    "Append": (1, 8),
+    "Checkpoint": (1, 8),
     "AcquireLease": (1, 2),
     "ReleaseLease": (1, 2),
     "BeginStep": (1, 7),

@@ -85,8 +85,8 @@ COMPLETED = completed_mutation("s", 2, b"1", "why", READ, operations=[operation(
 TAKEN = completed_mutation("s", 1, b"[1]", "")
 
 SAMPLES = [
-    Append(7, LOG, MUTATIONS, KEY, 2, 3, "me", 4, HASH, CHECKPOINT),
-    CHECKPOINT,
+    Append(7, LOG, MUTATIONS, KEY, 2, 3, "me", 4, HASH, CHECKPOINT, HASH[:8]),
+    replace(CHECKPOINT, expected_hash=HASH[:8]),
     DeleteAgent(7, LOG, KEY, 2, "me", 3),
     DeleteAgents(
         7, "n", (NamedDeletion("y", 2, 3, True), NamedDeletion("x")), ("q/", "p/"), TRANSACTION, KEY, "me", True, "w"

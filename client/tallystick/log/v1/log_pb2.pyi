@@ -476,6 +476,7 @@ class Append(_message.Message):
     SCHEMAS_FIELD_NUMBER: _builtins.int
     HEAD_FIELD_NUMBER: _builtins.int
     CHECKPOINT_FIELD_NUMBER: _builtins.int
+    EXPECTED_HASH_FIELD_NUMBER: _builtins.int
     expected_seq: _builtins.int
     epoch: _builtins.int
     actor: _builtins.str
@@ -483,6 +484,8 @@ class Append(_message.Message):
     """validated against the namespace's schemas up to this position; 0: no schemas"""
     head: _builtins.bytes
     """hash of the log's head when the state was validated"""
+    expected_hash: _builtins.bytes
+    """as in tallystick.v1.AppendRequest"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -507,10 +510,11 @@ class Append(_message.Message):
         schemas: _builtins.int = ...,
         head: _builtins.bytes | None = ...,
         checkpoint: Global___Checkpoint | None = ...,
+        expected_hash: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "_head", b"_head", "checkpoint", b"checkpoint", "expected_seq", b"expected_seq", "head", b"head", "idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "_head", b"_head", "actor", b"actor", "checkpoint", b"checkpoint", "epoch", b"epoch", "expected_seq", b"expected_seq", "head", b"head", "idempotency", b"idempotency", "mutations", b"mutations", "schemas", b"schemas", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "_head", b"_head", "actor", b"actor", "checkpoint", b"checkpoint", "epoch", b"epoch", "expected_hash", b"expected_hash", "expected_seq", b"expected_seq", "head", b"head", "idempotency", b"idempotency", "mutations", b"mutations", "schemas", b"schemas", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
@@ -538,6 +542,7 @@ class Checkpoint(_message.Message):
     PENDING_CALLS_FIELD_NUMBER: _builtins.int
     OBSERVED_FIELD_NUMBER: _builtins.int
     PAYLOADS_FIELD_NUMBER: _builtins.int
+    EXPECTED_HASH_FIELD_NUMBER: _builtins.int
     expected_seq: _builtins.int
     epoch: _builtins.int
     actor: _builtins.str
@@ -547,6 +552,8 @@ class Checkpoint(_message.Message):
     pending_calls: _builtins.bytes
     observed: _builtins.bytes
     """a tallystick.v1.Observed"""
+    expected_hash: _builtins.bytes
+    """as in Append"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -569,10 +576,11 @@ class Checkpoint(_message.Message):
         pending_calls: _builtins.bytes = ...,
         observed: _builtins.bytes = ...,
         payloads: _abc.Iterable[_builtins.bytes] | None = ...,
+        expected_hash: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "epoch", b"epoch", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "metadata", b"metadata", "name", b"name", "observed", b"observed", "payloads", b"payloads", "pending_calls", b"pending_calls", "step", b"step", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "epoch", b"epoch", "expected_hash", b"expected_hash", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "metadata", b"metadata", "name", b"name", "observed", b"observed", "payloads", b"payloads", "pending_calls", b"pending_calls", "step", b"step", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
