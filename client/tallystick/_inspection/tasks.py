@@ -39,6 +39,7 @@ class Survey:
         calls: for each task that has made calls, the number that it is in.
         threads: the ids of the workflow's threads.
         is_own: says whether a task with this context belongs to the workflow.
+        awaits_call: says whether a task with this context is known to wait for a call that another task makes.
     """
 
     main: _Task | None
@@ -46,11 +47,12 @@ class Survey:
     calls: Mapping[_Task, int]
     threads: list[int]
     is_own: Callable[[contextvars.Context], bool]
+    awaits_call: Callable[[contextvars.Context], bool] = lambda _: False
 
     @functools.cached_property
     def between_calls(self) -> dict[_Task, None]:
         """The tasks that are in no call. They are sorted, since a simulation must repeat itself."""
-        return dict.fromkeys(sorted((task for task in self._own if not self.calls.get(task)), key=_number))
+        return dict.fromkeys(sorted((task for task in self._own if not self._is_in_call(task)), key=_number))
 
     def is_any_at_work(self) -> bool:
         """Return whether a task or thread is between two calls, and may continue by itself."""
@@ -58,7 +60,7 @@ class Survey:
 
     def is_main_at_work(self) -> bool:
         """Return whether the function's own task is between two calls, and at work."""
-        return self.main is not None and not self.calls.get(self.main) and self.is_at_work(self.main)
+        return self.main is not None and not self._is_in_call(self.main) and self.is_at_work(self.main)
 
     def is_at_work(self, task: _Task) -> bool:
         """Return whether a task is ready to run, or waits for something other than the run's tasks."""
@@ -115,6 +117,11 @@ class Survey:
         tasks = () if self.main is None else asyncio.all_tasks(self.main.get_loop())
         # A task that is in a call has no scope meanwhile, and its own frames may still have a time limit.
         return {task for task in tasks if task is self.main or task in self.calls or self._is_started_by_code(task)}
+
+    def _is_in_call(self, task: _Task) -> bool:
+        if self.calls.get(task):
+            return True
+        return _waiter(task) is not None and (context := _context_of(task)) is not None and self.awaits_call(context)
 
     def _is_started_by_code(self, task: _Task) -> bool:
         frames = self._frames(task) if (context := _context_of(task)) is not None and self.is_own(context) else []

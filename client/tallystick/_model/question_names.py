@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
 from tallystick._model.listings import QUESTIONS
 
 ANSWERED_SEQ: Final = 2
 """The log of a question has the question, and then the answer."""
+
+YES_AND_NO: Final = "x-yes-and-no"
+"""The keyword in a question's schema that has the answers for which a typed `yes` and `no` stand."""
 
 _PART_CHARS: Final = 8
 _HOLD: Final = re.compile(r"[0-9a-f]{8}\.held\.[0-9a-f]{8}")
@@ -38,3 +43,8 @@ def id_of_hold(token: str, note: str) -> str:
 def is_hold(question_id: str) -> bool:
     """Return whether this is such an id."""
     return _HOLD.fullmatch(question_id) is not None
+
+
+def with_yes_and_no(schema: Mapping[str, JSON], *, yes: JSON, no: JSON) -> dict[str, JSON]:
+    """Return a schema for whose question the command line turns `yes` and `no` into these answers."""
+    return {**schema, YES_AND_NO: {"yes": yes, "no": no}}

@@ -20,6 +20,8 @@ from tallystick._model.step_names import is_bookkeeping
 from tallystick._rpc.cancellation import Background
 from tallystick._util.signatures import signature
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
+from tallystick.runs.identity import without_partial
+from tallystick.runs.step_function import StepFunction
 from tallystick.runs.step_values import Happened, Step, StepError, StepStatus
 from tallystick.runs.steps import BegunStep, StepChange, Steps, nodes_too_old
 
@@ -250,6 +252,9 @@ def _checked_call(name: str, effect: Effect, args: tuple[object, ...]) -> _Effec
     function = inspect.unwrap(effect)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise Invalid(f"the effect of step {name!r} is a generator function, which would not run; {_COLLECT}")
+    step = getattr(without_partial(effect), "_step", None)
+    if isinstance(step, StepFunction) and (step.takes_key or step.takes_state):  # Its signature hides these.
+        return _EffectCall(effect, args, step.takes_key)
     try:
         accepted = signature(effect)
     except (TypeError, ValueError):  # a builtin without a signature

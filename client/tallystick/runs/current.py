@@ -10,3 +10,6 @@ if TYPE_CHECKING:
 
 CURRENT: Final[ContextVar[Scope | None]] = ContextVar("tallystick_run", default=None)
 """The scope of the running code; None outside a run."""
+
+FRAMEWORK_LOOPS: Final[ContextVar[tuple[object, ...]]] = ContextVar("tallystick_framework_loops", default=())
+"""The durable loops of frameworks' agents that the current code is in, the outermost first."""

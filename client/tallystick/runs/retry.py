@@ -32,6 +32,20 @@ Backoff: TypeAlias = "float | Callable[[int], float]"
 _FINAL: Final = "tallystick_is_final"
 _ORDINARY: Final = "tallystick_is_ordinary"
 _MISTAKES: Final = (TypeError, NameError, AttributeError)
+_SIGNALS: Final = {
+    "pydantic_ai": (
+        "ModelRetry", "ToolFailed", "ApprovalRequired", "CallDeferred", "SkipModelRequest", "RetryModelRequest",
+        "SkipToolValidation", "SkipToolExecution", "UsageLimitExceeded", "UserError",
+    ),
+    "agents": (
+        "MaxTurnsExceeded", "InputGuardrailTripwireTriggered", "OutputGuardrailTripwireTriggered",
+        "ToolInputGuardrailTripwireTriggered", "ToolOutputGuardrailTripwireTriggered",
+    ),
+    "langgraph": ("GraphBubbleUp", "GraphRecursionError"),
+    "langchain": ("ModelCallLimitExceededError", "ToolCallLimitExceededError"),
+    "langchain_core": ("ToolException",),
+}  # fmt: skip
+"""By package, the exceptions with which frameworks steer or end a loop. They are named so that none is imported."""
 
 
 @final  # A failed step is stored with the name of this class, by which later runs know that nothing happened.
@@ -106,7 +120,7 @@ class RetryPolicy:
         if (classes := self._classes()) is not None:
             return isinstance(error, classes)
         if not callable(self.retry_on):
-            return not isinstance(error, _MISTAKES)
+            return not (isinstance(error, _MISTAKES) or _is_signal(error))
         answer = self.retry_on(error)
         return answer if isinstance(answer, int | float) else bool(answer)
 
@@ -146,6 +160,10 @@ def exit_as_error(label: str) -> Iterator[None]:
         error = RuntimeError(f"step {label} called sys.exit")
         mark_final(error)
         raise error from exit_
+
+
+def _is_signal(error: Exception) -> bool:
+    return any(kind.__name__ in _SIGNALS.get(kind.__module__.partition(".")[0], ()) for kind in type(error).__mro__)
 
 
 def _is_seconds(value: object) -> bool:

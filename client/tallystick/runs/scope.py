@@ -59,6 +59,8 @@ class Scope:
         cancelled: the name of a call that was cancelled, or "".
         attempt: the number of the step's attempt; 0 for the run itself.
         effect_key: the node's key for a decorated step, or "" if it follows from `Run.effect_seed`; otherwise None.
+        may_suspend: a wait in it can suspend the run. That holds for the run itself and for the tools of frameworks.
+        open_calls: the number of calls in progress in such a tool.
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
     """
 
@@ -79,6 +81,8 @@ class Scope:
         self.asked_ahead = ""
         self.cancelled = ""
         self.attempt = 0
+        self.may_suspend = not inside
+        self.open_calls = 0
         self.effect_key: str | None = None
         self.on_key_read: Callable[[], None] | None = None
 

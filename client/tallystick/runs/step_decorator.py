@@ -98,8 +98,9 @@ def step(
         attempts: How often a failing call is tried. The default is 5, or 1 for a step that has `once_per` but neither
             `effect_key` nor `retry_on`. To end the attempts early, use `raise tallystick.GiveUp(error)`.
         retry_on: The error classes to retry. You can also pass a function that gets the error and returns True, False
-            or the seconds to wait, up to an hour. By default, all errors are retried except `TypeError`, `NameError`
-            and `AttributeError`. Tallystick's own errors aren't retried, unless the step of a workflow can't reach a
+            or the seconds to wait, up to an hour. By default, all errors are retried except `TypeError`, `NameError`,
+            `AttributeError` and the signals of agent frameworks, such as `ModelRetry` or a limit on turns.
+            Tallystick's own errors aren't retried, unless the step of a workflow can't reach a
             vault or another store. See also `tallystick.is_transient`.
         backoff: The first pause in seconds, which doubles with each attempt up to a minute. You can also pass a
             function that gets the number of the failed attempt and returns the pause. If the error's response has a
@@ -128,6 +129,10 @@ def _wrap(decorated: StepFunction) -> Callable[..., Any]:
     called, done = _async_step(decorated) if decorated.is_async else _plain_step(decorated)
     wrapped = functools.wraps(decorated.function)(called)
     vars(wrapped).update(done=done, _step=decorated)
+    if decorated.takes_key or decorated.takes_state:  # A framework would ask its model for these parameters.
+        shown = vars(wrapped)["__signature__"] = decorated.accepts
+        types = {name: each.annotation for name, each in shown.parameters.items()} | {"return": shown.return_annotation}
+        wrapped.__annotations__ = {name: kind for name, kind in types.items() if kind is not shown.empty}
     return wrapped
 
 

@@ -18,7 +18,7 @@ from tallystick._inspection.handlers import may_catch
 from tallystick._inspection.tasks import Survey, gather_around
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
-from tallystick.runs.current import CURRENT
+from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.forks import EndingForks
 from tallystick.runs.run import Run
 from tallystick.runs.threads import POOL_TASK
@@ -42,6 +42,7 @@ class Code:
         self._run = run
         self._coroutine: object = None
         self._calls: WeakKeyDictionary[asyncio.Task[Any], int] = WeakKeyDictionary()
+        self._loop_calls: Counter[object] = Counter()
         self._place = ""
         self._visits: Counter[str] = Counter()
 
@@ -63,6 +64,8 @@ class Code:
         """Record that the current task begins a call (1) or ends one (-1)."""
         if (task := asyncio.current_task(self._run.loop)) is not None:
             self._calls[task] = self._calls.get(task, 0) + change
+        for loop in FRAMEWORK_LOOPS.get():
+            self._loop_calls[loop] += change
 
     @property
     def is_main_in_call(self) -> bool:
@@ -72,7 +75,7 @@ class Code:
     def survey(self) -> Survey:
         """Look at what the tasks and threads wait for. If that fails with this Python, the survey has none of them."""
         main, threads = (self.main, list(self._run.threads.values())) if assumptions.hold() else (None, [])
-        return Survey(main, self._coroutine, self._calls, threads, self._is_own)
+        return Survey(main, self._coroutine, self._calls, threads, self._is_own, self._awaits_call)
 
     def may_continue(self) -> bool:
         """Return False if surely no task or thread continues before a call returns."""
@@ -116,6 +119,10 @@ class Code:
 
     def _is_own(self, context: contextvars.Context) -> bool:
         return (scope := context.get(CURRENT)) is not None and scope.run is self._run and not scope.inside
+
+    def _awaits_call(self, context: contextvars.Context) -> bool:
+        """The tasks of a framework's loop wait for its calls, by whatever means."""
+        return any(self._loop_calls[loop] for loop in context.get(FRAMEWORK_LOOPS, ())[-1:])
 
     async def _awaited(self, function: Callable[[], Coroutine[Any, Any, object]]) -> object:
         try:

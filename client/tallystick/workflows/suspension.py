@@ -182,6 +182,10 @@ class Suspension:
             self._code.count_call(change)
             self.calls += change
             self._changed()
+        elif scope.may_suspend:  # A tool is counted already, and its first call takes its place.
+            self.calls += max(1, scope.open_calls + change) - max(1, scope.open_calls)
+            scope.open_calls += change
+            self._changed()
 
     @contextmanager
     def calling(self, scope: Scope) -> Iterator[None]:

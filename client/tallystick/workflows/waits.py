@@ -207,7 +207,7 @@ class Waits:
             if until_unix_ms != _OVER:
                 self._replay.add_note(WAIT, call, until_unix_ms=until_unix_ms)
         await self._replay.notes.write()
-        return Wait(call.name, until_unix_ms, bool(call.caller.scope.inside))
+        return Wait(call.name, until_unix_ms, not call.caller.scope.may_suspend)
 
     async def _take_message(self, call: Call, timeout_s: float | None) -> JSON:
         wait = await self._wait_of(call, timeout_s)

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 
 import click
 
 from tallystick import JSON, Client, Invalid, Question
 from tallystick._model import json_records
+from tallystick._model.question_names import YES_AND_NO
 from tallystick._util.printable import one_line
 from tallystick.runs.questions import check_answer
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options
@@ -72,8 +74,8 @@ def answer(connection: Connection, question: str, value: str, agent: str | None)
     """Answer an open question of an agent.
 
     `tallystick questions` shows the ID of each question and which answers it accepts. For a yes-or-no question, VALUE
-    is `yes` or `no`. For any other question, it is text or JSON. Answer a LangGraph interrupt with `true` or `false`,
-    because `no` would arrive as text.
+    is `yes` or `no`. For any other question, it is text or JSON. Answer a LangGraph interrupt outside `run_graph`
+    with `true` or `false`, because `no` would arrive as text.
 
     \b
     Examples:
@@ -98,10 +100,15 @@ async def _value(client: Client, question_id: str, text: str, agent: str | None)
     async for question in client.questions(agent=agent):
         if question.id != question_id:
             continue
-        if question.response_schema is None:
-            return _YES_NO.get(text.lower(), text)
-        try:
+        schema, is_yes = question.response_schema, _YES_NO.get(text.strip().lower())
+        if schema is None:
+            return text if is_yes is None else is_yes
+        if is_yes is not None and isinstance(schema, dict) and isinstance(meant := schema.get(YES_AND_NO), dict):
+            return meant.get("yes" if is_yes else "no")
+        with suppress(ValueError, Invalid):
             return check_answer(question, json.loads(text))
-        except (ValueError, Invalid):
-            return text
+        if is_yes is False and schema == {}:
+            warning = f"warning: the agent gets the text {text!r}, which Python counts as true. Only `false` is false."
+            click.echo(warning, err=True)
+        return text
     return _YES_NO.get(text.lower(), text)

@@ -1,0 +1,156 @@
+"""What the adapters share that make the loop of a framework's agent durable.
+
+Each call of a loop is a step. Its label, the `id` of its loop and its place in that loop identify it, and nothing else
+is stored beside its result. Open runs find their results by these three, so they are a format.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import Any, Final, TypeAlias, TypedDict, cast
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick.errors import Invalid
+from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
+from tallystick.runs.retry import ATTEMPTS, Backoff, RetryOn, RetryPolicy
+from tallystick.runs.scope import Scope
+from tallystick.runs.step_function import step_function
+from tallystick.workflows.emit import usage
+
+Price: TypeAlias = Mapping[str, float] | Callable[[str, int, int], float]
+"""The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars for one call
+from the model's name and those two counts."""
+
+ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
+
+_open_loops: Final[set[tuple[Scope, str]]] = set()
+
+
+class StepOptions(TypedDict, total=False):
+    """The options of `tallystick.step` that an adapter takes for model calls and for tool calls."""
+
+    attempts: int
+    retry_on: RetryOn
+    backoff: Backoff
+    timeout_s: float
+
+
+class LoopOptions:
+    """The checked options of an adapter."""
+
+    def __init__(self, model_calls: StepOptions | None, tool_calls: StepOptions | None, price: Price | None) -> None:
+        self.model: Final = _policy("model_calls", model_calls or {}, ATTEMPTS)
+        self.tool: Final = _policy("tool_calls", tool_calls or {}, ATTEMPTS if "retry_on" in (tool_calls or {}) else 1)
+        rates = price if isinstance(price, Mapping) else {}
+        has_rates = rates.keys() == {"input_tokens", "output_tokens"}
+        if not (price is None or callable(price) or (has_rates and {*map(type, rates.values())} <= {int, float})):
+            raise Invalid(
+                'price must be a function, or the dollars for a million tokens, as in {"input_tokens": 3, '
+                '"output_tokens": 15}',
+                metadata={"field": "price"},
+            )
+        self._price = price
+
+    def report(self, model: str, input_tokens: int, output_tokens: int) -> None:
+        """Add one model call to the usage of the current step."""
+        usage(input_tokens=input_tokens, output_tokens=output_tokens)
+        if callable(price := self._price):
+            try:
+                usage(dollars=float(price(model, input_tokens, output_tokens)))
+            except Exception as error:  # As any other error, it would have the model called and paid again.
+                raise Invalid(f"the function in price has failed for the model {model!r}") from error
+        elif price is not None:
+            usage(dollars=(input_tokens * price["input_tokens"] + output_tokens * price["output_tokens"]) / 1e6)
+
+
+@dataclass(frozen=True, eq=False)
+class Loop:
+    """One run of a framework's agent. Its `id` has the agent's name, the key and a count."""
+
+    name: str
+    id: JSON
+
+    async def call(
+        self,
+        label: str,
+        place: JSON,
+        body: Callable[[], Awaitable[Any]],
+        retry: RetryPolicy,
+        *,
+        may_suspend: bool = False,
+    ) -> Any:
+        """Return the result of `body`, as a step. Calls with the same label and place are counted.
+
+        Args:
+            may_suspend: a wait in `body` suspends the run, and `body` then runs again from its top.
+        """
+        outer = _scope()
+
+        async def attempt() -> Any:
+            _scope().may_suspend = may_suspend and outer.may_suspend
+            return await body()
+
+        step = replace(_STEP, label=label, name=label, retry=retry)
+        return await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
+
+    async def approve(self, place: JSON, tool: str, arguments: JSON) -> bool:
+        """Ask a person whether a tool may be called. The step around the question ties its answer to this place."""
+
+        async def ask() -> object:
+            return await cast("Any", _scope().run.given_agent).ask({"tool": tool, "arguments": arguments})
+
+        return await self.call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True) is True
+
+
+@contextmanager
+def open_loop(name: str, key: str | int | None = None, how: str = "key=...") -> Iterator[Loop]:
+    """Let the block be the next loop of the agent with this name, in the current run or step.
+
+    Args:
+        how: shows in errors how the adapter takes a key.
+
+    Raises:
+        Invalid: a replay could take it for another loop, or it isn't on the event loop of the run.
+    """
+    scope, key = _scope(), "" if key is None else str(key)
+    if asyncio.get_running_loop() is not scope.run.loop:
+        raise Invalid(f"agent {name!r} is durable only in async code. Await it in a workflow that is an `async def`")
+    digest = digest_of(["loop", name, key])
+    if (overlaps := (scope, digest) in _open_loops) or (scope.asked_done and not key):
+        raise Invalid(
+            f"agent {name!r} is run {'twice at the same time' if overlaps else 'after a call of done()'}, so a replay "
+            f"could swap its results. Give each of its runs a different key, with {how}",
+            metadata={"field": "key"},
+        )
+    loop, around = Loop(name, [name, key, scope.counts.next(digest)]), FRAMEWORK_LOOPS.get()
+    _open_loops.add((scope, digest))
+    FRAMEWORK_LOOPS.set((*around, loop))
+    try:
+        yield loop
+    finally:
+        _open_loops.remove((scope, digest))
+        FRAMEWORK_LOOPS.set(around)  # A token would be refused if the garbage collector closes the coroutine.
+
+
+def _scope() -> Scope:
+    return cast("Scope", CURRENT.get())
+
+
+def _policy(field: str, options: StepOptions, attempts: int) -> RetryPolicy:
+    if not options.keys() <= StepOptions.__optional_keys__:
+        raise Invalid(f"{field} takes only attempts, retry_on, backoff and timeout_s", metadata={"field": field})
+    policy = replace(RetryPolicy(attempts), **options)
+    if problem := policy.problem():
+        raise Invalid(f"{field} {problem}", metadata={"field": field})
+    return policy
+
+
+async def _call(loop: JSON, place: JSON, body: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ARG001 - they identify it
+    return await body()
+
+
+_STEP: Final = step_function(_call, name=None, once_per=(), attempts=None, identified_by=("loop", "place"))
