@@ -92,7 +92,7 @@ class Worker:
         self._cancelled: frozenset[int] = frozenset()
         self._other_holders: Sequence[str] = ()
         self._is_strict = strict
-        self._has_work = False
+        self._has_work = self._is_work_announced = False
         self._unanswered: workflow_pb2.ClaimRunsRequest | None = None
         self._last_run = ""
         self._news = asyncio.Event()
@@ -210,7 +210,8 @@ class Worker:
             async for new in news:
                 if new.is_paused and not was_paused:
                     logger.warning("the store was restored, and starts no run until `tallystick run resume`")
-                was_paused, self._has_work = new.is_paused, new.has_work
+                was_paused = new.is_paused
+                self._has_work = self._is_work_announced = new.has_work
                 self._cancelled = frozenset(new.cancelled)
                 self._other_holders = [each for each in new.holders if each != self.holder]
                 self._news.set()
@@ -302,6 +303,8 @@ class Worker:
         execution = self._executions.pop(task)
         if execution.id == self._last_run and execution.is_end_stored:
             self._concurrency = 0
+        if not self._executions:  # A run that has to be executed alone may have waited for this.
+            self._has_work |= self._is_work_announced
         self._news.set()
         if not task.cancelled() and (error := task.exception()) is not None:
             logger.error("the execution of run %s ended with an error", execution.id, exc_info=error)

@@ -254,7 +254,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
                 due_in_s = None if first is None else ((repeat_unix_ms if has_work else first[0]) - now + 1) / 1000
                 if first is not None and not has_work and not until_unix_ms:
                     due_in_s = _UNKNOWN_TIME_S
-                await self._changes.wait((work.namespace, work.agent), due_in_s)
+                await self._changes.wait(work, due_in_s)
                 if has_work:  # The worker knows of work, so many changes can share one look.
                     await asyncio.sleep(_BETWEEN_NEWS_S)
 

@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 
 from tallystick.errors import Reason, TallystickError, Unavailable
 from tallystick_node.core.state_machine import Event
-from tallystick_node.core.workflows.records import WorkflowEvent
+from tallystick_node.core.workflows.records import Work, WorkflowEvent
 from tallystick_node.core.workflows.runs import PassOnChanges, RunsResult
 from tallystick_node.host import periodic
 from tallystick_node.services.replicated_log import ReplicatedLog
@@ -25,8 +25,8 @@ _PASS_ON_AGAIN_S: Final = 0.5
 _EXPIRED: Final = "its lease has expired, so the worker was killed, frozen or cut off"
 _RELEASED: Final = "its lease was released, because the worker has died or given it up; see the logs of the workers"
 
-Subject: TypeAlias = tuple[str, str]
-"""A namespace and an agent, or "" for all of its agents."""
+Subject: TypeAlias = tuple[str, str] | tuple[str, str, str]
+"""A namespace and an agent. For a worker, it is a namespace, a prefix of agents and a workflow."""
 
 
 class WorkflowChanges:
@@ -55,14 +55,18 @@ class WorkflowChanges:
         if changed is None or not events:  # Without events, a snapshot has replaced the state.
             self._wake(list(self._waiting))
         else:
-            self._wake([(each.namespace, agent) for each in changed for agent in (each.agent, "")])
+            for (namespace, agent, _), workflows in changed.items():
+                workers = [
+                    (namespace, agent[:end], each) for each in sorted(workflows) for end in range(len(agent) + 1)
+                ]
+                self._wake([(namespace, agent), *workers])
 
     def close(self) -> None:
         """End all streams."""
         self._is_closed = True
         self._wake(list(self._waiting))
 
-    async def wait(self, subject: Subject, due_in_s: float | None = None) -> bool:
+    async def wait(self, subject: Subject | Work, due_in_s: float | None = None) -> bool:
         """Wait for a change, until something is due, or for `PROGRESS_S`. Return True in the last case.
 
         Raises:
@@ -70,8 +74,9 @@ class WorkflowChanges:
         """
         loop, began_s = asyncio.get_running_loop(), asyncio.get_running_loop().time()
         changed: asyncio.Future[None] = loop.create_future()
-        waiting = self._waiting.setdefault(subject, {})
-        waiting[changed] = None
+        subjects = _subjects_of(subject) if isinstance(subject, Work) else [subject]
+        for each in subjects:
+            self._waiting.setdefault(each, {})[changed] = None
         timers = [loop.call_later(0 if self._is_closed else PROGRESS_S, periodic.Tick(_resolve), changed)]
         if due_in_s is not None:
             timers.append(loop.call_later(due_in_s, lambda: _resolve(changed)))
@@ -80,17 +85,24 @@ class WorkflowChanges:
         finally:
             for timer in timers:
                 timer.cancel()
-            del waiting[changed]
-            if not waiting:
-                del self._waiting[subject]
+            for each in subjects:
+                del self._waiting[each][changed]
+                if not self._waiting[each]:
+                    del self._waiting[each]
         if self._is_closed:
             raise Unavailable("this node is stopping", reason=Reason.STOPPING)
         return loop.time() - began_s >= PROGRESS_S / 2
 
     def _wake(self, subjects: Sequence[Subject]) -> None:
-        for subject in dict.fromkeys(subjects):
+        for subject in subjects:
             for changed in self._waiting.get(subject, ()):
                 _resolve(changed)
+
+
+def _subjects_of(work: Work) -> list[Subject]:
+    if work.agent or not work.workflows:
+        return [(work.namespace, work.agent)]
+    return [(work.namespace, work.prefix, workflow) for workflow in dict.fromkeys(work.workflows)]
 
 
 def _resolve(future: asyncio.Future[None]) -> None:

@@ -14,7 +14,7 @@ from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.sql_schema import FORMAT
-from tallystick_node.storage.state.workflows import WORKFLOWS_FORMAT
+from tallystick_node.storage.state.workflows import INDEXED_FORMAT
 from tallystick_node.versions import Since
 from tests.seeds.restored_backups import restore_all
 from tests.simulated.harness.removal import database_path, play, verify_all
@@ -83,7 +83,7 @@ def test_a_node_of_the_older_format_catches_up_by_a_snapshot_and_serves_workers(
         assert "snapshot_installed" in [getattr(record, "event", "") for record in caplog.records]
         async with cluster.connect(nodes=["c"]) as behind, behind.worker(receiving):
             assert await run.result(timeout_s=1) == "hello"
-        assert format_of(cluster, "c") == WORKFLOWS_FORMAT
+        assert format_of(cluster, "c") == INDEXED_FORMAT
 
     caplog.set_level("INFO")
     play(scenario, nodes=3)

@@ -269,6 +269,10 @@ class WorkflowTables(Protocol):
         """Create the tables unless they exist."""
         ...
 
+    def index_by_workflow(self) -> None:
+        """Add the index for listings unless it exists. Nodes before peer version 1.8 can't read a copy that has it."""
+        ...
+
     @property
     def is_paused(self) -> bool:
         """Whether the store was restored, and its runs have not been resumed."""

@@ -328,6 +328,8 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     _check_queue_has_room(tables, target)
     check_payloads(tables, target, command.arguments)
     events = create_agent(tables, target, now, command.actor, command.id)
+    if command.has_marks:
+        rows.index_by_workflow()
     events += cancel_runs(tables, in_the_way, Cancel.INTERRUPTED, now, is_forced=False)
     number = rows.next_number()
     parent = rows.run_numbered(command.parent) if command.has_marks else None

@@ -29,7 +29,7 @@ from tallystick_node.storage.state.retention import RETENTION_TABLES
 from tallystick_node.storage.state.schemas import SCHEMA_TABLES
 from tallystick_node.storage.state.steps import STEP_TABLES
 from tallystick_node.storage.state.teams import TEAM_TABLES
-from tallystick_node.storage.state.workflows import WORKFLOW_TABLES, WORKFLOWS_FORMAT
+from tallystick_node.storage.state.workflows import INDEXED_FORMAT, WORKFLOW_INDEX, WORKFLOW_TABLES, WORKFLOWS_FORMAT
 
 FORMAT: Final = 4
 """The format of a database until its first run, message or schedule, which makes it `WORKFLOWS_FORMAT`."""
@@ -59,6 +59,7 @@ _NEW_TABLES: Final = (
 """Tables that format 4 added."""
 
 _TABLES: Final = (*FORMAT_3, *_NEW_TABLES)
+_LATER_TABLES: Final = {WORKFLOWS_FORMAT: WORKFLOW_TABLES, INDEXED_FORMAT: (*WORKFLOW_TABLES, WORKFLOW_INDEX)}
 
 
 def open_sql(path: Path, *, busy_timeout_s: float) -> SqliteConnection:
@@ -96,9 +97,9 @@ def open_read_only(path: Path) -> SqliteConnection:
     """
     with close_on_error(SqliteConnection(path, busy_timeout_s=0, is_frozen=True)) as sql:
         found = sql.format
-        if found not in (FORMAT, WORKFLOWS_FORMAT):
+        if not FORMAT <= found <= INDEXED_FORMAT:
             raise UnknownFormatError(
-                f"{path} has format {found}, but this version accepts copies of {FORMAT} or {WORKFLOWS_FORMAT}"
+                f"{path} has format {found}, but this version accepts copies of {FORMAT} to {INDEXED_FORMAT}"
             )
         _check_tables(sql)
         return sql
@@ -107,9 +108,9 @@ def open_read_only(path: Path) -> SqliteConnection:
 def prepare(sql: SqliteConnection) -> None:
     """Set up a new connection as `open_sql` does, and raise the same errors."""
     found = sql.format
-    if found > WORKFLOWS_FORMAT:
+    if found > INDEXED_FORMAT:
         raise UnknownFormatError(
-            f"{sql.path} has format {found}, but this version reads formats up to {WORKFLOWS_FORMAT}"
+            f"{sql.path} has format {found}, but this version reads formats up to {INDEXED_FORMAT}"
         )
     sql.set_up(_PRAGMAS)
     if found < FORMAT:
@@ -123,7 +124,7 @@ def prepare(sql: SqliteConnection) -> None:
 def _check_tables(sql: SqliteConnection) -> None:
     sql.execute("BEGIN")  # Another connection may add the tables of workflows between the two reads.
     try:
-        check_tables(sql, (*_TABLES, *(WORKFLOW_TABLES if sql.format == WORKFLOWS_FORMAT else ())))
+        check_tables(sql, (*_TABLES, *_LATER_TABLES.get(sql.format, ())))
     finally:
         if sql.in_transaction:
             sql.execute("ROLLBACK")

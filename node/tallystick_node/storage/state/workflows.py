@@ -1,14 +1,14 @@
 """Runs, their output, inboxes and schedules in SQLite.
 
 These tables make the format 5 of the database. The first command that needs them creates them, so a database keeps the
-format 4 for as long as an older node may have to read a copy of it.
+format 4 for as long as an older node may have to read a copy of it. Format 6 adds an index in the same way.
 """
 # ruff: noqa: S608 - the statements are made of constants
 
 from __future__ import annotations
 
 import hashlib
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any, Final, NamedTuple
@@ -34,9 +34,13 @@ from tallystick_node.core.workflows.records import (
 from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import AFTER_ANY_NAME
-from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection, Value
+from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
+from tallystick_node.storage.state.due_rows import DUE_SCHEDULES, QUEUED_RUNS, TIMED_RUNS, DueRows, Timed
 
 WORKFLOWS_FORMAT: Final = 5
+INDEXED_FORMAT: Final = 6
+
+WORKFLOW_INDEX: Final = "CREATE INDEX runs_by_workflow ON runs (namespace, workflow, status, number)"
 
 WORKFLOW_TABLES: Final = (
     """CREATE TABLE workflows (
@@ -121,7 +125,9 @@ _IS_NEEDED: Final = f"""CASE WHEN parent > 0
             EXISTS (SELECT 1 FROM runs AS below WHERE below.number = CAST(name AS INTEGER))
             OR EXISTS ({_OPEN_CHILD} = CAST(name AS INTEGER)))) END"""
 _LOSSES_KEPT: Final = 10_000
-_DECODED_KEPT: Final = 256
+_RUNS_KEPT: Final = 2048
+_LISTING_REACHES: Final = (1000, 20_000)
+"""How many entries of an index a page of a listing looks at: at first, and if those were too few."""
 _CHANGED_KEPT: Final = 10_000
 """Beyond this many changed agents that nobody has asked for, all count as changed."""
 
@@ -130,28 +136,6 @@ class _Counters(NamedTuple):
     last_number: int = 0
     last_event: int = 0
     is_paused: int = 0
-
-
-class _Timed(NamedTuple):
-    """Rows that become due: the column of that time, their condition, and their table by time and by agent."""
-
-    time: str
-    which: str
-    by_time: str
-    by_agent: str
-    values: tuple[int, ...] = ()
-
-
-_QUEUED_RUNS: Final = _Timed(
-    "ready_unix_ms",
-    "ready_unix_ms > 0 AND has_timer = 0",
-    "runs INDEXED BY runs_ready",
-    "runs INDEXED BY runs_ready_by_agent",
-)
-_TIMED_RUNS: Final = _QUEUED_RUNS._replace(which="ready_unix_ms > 0 AND has_timer = 1")
-_DUE_SCHEDULES: Final = _Timed(
-    "due_unix_ms", "1", "schedules INDEXED BY schedules_due", "schedules INDEXED BY sqlite_autoindex_schedules_1"
-)
 
 
 class RunFilter(NamedTuple):
@@ -181,15 +165,21 @@ class SqlWorkflowTables:
         self._flush = flush
         self._counters = _Counters()
         self._changes: list[bytes] = []
-        self._decoded: dict[Row, RunRecord] = {}
-        self._changed_agents: dict[Target, None] | None = {}
-        self.exist = self.may_have_pending = False
+        self._records = OrderedDict[int, RunRecord]()
+        self._records_by_id: dict[tuple[str, str, str], RunRecord] = {}
+        self._due_rows = DueRows(sql)
+        self._changed_agents: dict[Target, set[str]] | None = {}
+        self.exist = self.may_have_pending = self._is_indexed = False
         self.woken = 0
         self.lost_workers: Final = deque[tuple[RunRecord, bool]](maxlen=_LOSSES_KEPT)
 
     def reset(self) -> None:
         """Load what is kept in memory from the database."""
         self.exist = self.may_have_pending = self._sql.format >= WORKFLOWS_FORMAT
+        self._is_indexed = self._sql.format >= INDEXED_FORMAT
+        self._records.clear()
+        self._records_by_id.clear()
+        self._due_rows.forget()
         rows = self._select("workflows", "")
         self._counters = _Counters(*rows[0][1:]) if rows else _Counters()
         self.woken = 0
@@ -202,6 +192,12 @@ class SqlWorkflowTables:
                 self._sql.execute(statement)
             self._sql.execute(f"PRAGMA user_version = {WORKFLOWS_FORMAT}")
             self.exist = True
+
+    def index_by_workflow(self) -> None:
+        if not self._is_indexed:
+            self._sql.execute(WORKFLOW_INDEX)
+            self._sql.execute(f"PRAGMA user_version = {INDEXED_FORMAT}")
+            self._is_indexed = True
 
     @property
     def is_paused(self) -> bool:
@@ -232,18 +228,32 @@ class SqlWorkflowTables:
         self.woken = 0
         return hash_
 
-    def take_changed_agents(self) -> Sequence[Target] | None:
-        """Return the agents whose rows have changed since the last call; None if that may be any."""
+    def take_changed_agents(self) -> dict[Target, set[str]] | None:
+        """Return the agents whose rows have changed since the last call; None if that may be any.
+
+        Each comes with the workflows whose workers the change concerns.
+        """
         changed, self._changed_agents = self._changed_agents, {}
-        return None if changed is None else list(changed)
+        return changed
 
     # Runs.
 
     def run(self, target: Target, run_id: str) -> RunRecord | None:
-        return self._run(f"WHERE {_AGENT} AND id = ?", *target[:2], run_id)
+        names = (target.namespace, target.agent, run_id)
+        return self._records_by_id.get(names) or self._run(f"WHERE {_AGENT} AND id = ?", *names)
 
     def run_numbered(self, number: int) -> RunRecord | None:
-        return self._run("WHERE number = ?", number) if number else None
+        run = self._records.get(number)
+        if run is None and number and (rows := self._select("runs", "WHERE number = ?", number)):
+            run = RunRecord._make(rows[0])
+            run = run._replace(
+                status=RunStatus(run.status),
+                cancel=Cancel(run.cancel),
+                has_timer=bool(run.has_timer),
+                has_turn=bool(run.has_turn),
+            )
+            self._remember(run)
+        return run
 
     def run_with_token(self, token: str) -> RunRecord | None:
         return self._run("WHERE token = ?", token)
@@ -276,7 +286,7 @@ class SqlWorkflowTables:
     def ready(self, work: Work, until_unix_ms: int, limit: int, now_unix_ms: int = 0) -> Sequence[RunRecord]:
         queued, timed = self._runs_for(work, now_unix_ms)
         due = self._due(queued, work, MAX_INTEGER, limit) + self._due(timed, work, until_unix_ms, limit)
-        return [run for _, number in sorted(due)[:limit] for run in self._runs("WHERE number = ?", number)]
+        return [self._indexed(number) for _, number in sorted(due)[:limit]]
 
     def first_due(self, work: Work, now_unix_ms: int, own_unix_ms: int = 0) -> tuple[int, int] | None:
         """Return the time and the number of a run or schedule that a worker can claim, now or else next.
@@ -287,41 +297,43 @@ class SqlWorkflowTables:
         """
         queued, timed = self._runs_for(work, own_unix_ms)
         first = self._first_due(work, now_unix_ms, queued, timed)
-        if queued.values and not work.run and (other := self._first_due(work, now_unix_ms, _QUEUED_RUNS, _TIMED_RUNS)):
+        if (
+            queued != QUEUED_RUNS
+            and not work.run
+            and (other := self._first_due(work, now_unix_ms, QUEUED_RUNS, TIMED_RUNS))
+        ):
             again = max(other[0], own_unix_ms + RUN_RESERVED_MS // 10), other[1]  # It may be a reserved run.
             return min(first or again, again)
         return first
 
-    def _runs_for(self, work: Work, now_unix_ms: int) -> list[_Timed]:
+    def _runs_for(self, work: Work, now_unix_ms: int) -> list[Timed]:
         """Select the queued and the timed runs that a worker may take."""
         reserved = f"SELECT 1 FROM run_waits WHERE kind = {Mark.RESERVED}"
         if work.run:
-            which, value = "number = ?", work.run
+            which, value = "number = ?1", work.run
         elif not work.agent and self._number(f"{reserved} AND namespace = ? LIMIT 1", work.namespace):
-            which = f"(ready_unix_ms <= ? OR NOT EXISTS ({reserved} AND run = number))"
+            which = f"(ready_unix_ms <= ?1 OR NOT EXISTS ({reserved} AND run = number))"
             value = now_unix_ms - RUN_RESERVED_MS
         else:
-            return [_QUEUED_RUNS, _TIMED_RUNS]
-        return [
-            each._replace(which=f"{each.which} AND {which}", values=(value,)) for each in (_QUEUED_RUNS, _TIMED_RUNS)
-        ]
+            return [QUEUED_RUNS, TIMED_RUNS]
+        return [each._replace(allowed=which, value=value) for each in (QUEUED_RUNS, TIMED_RUNS)]
 
-    def _first_due(self, work: Work, now_unix_ms: int, queued: _Timed, timed: _Timed) -> tuple[int, int] | None:
+    def _first_due(self, work: Work, now_unix_ms: int, queued: Timed, timed: Timed) -> tuple[int, int] | None:
         for _, number in self._due(queued, work, MAX_INTEGER, 1):
             return 0, number
-        kinds = [timed] if work.run else [timed, _DUE_SCHEDULES]
+        kinds = [timed] if work.run else [timed, DUE_SCHEDULES]
         if work.agent or not work.prefix:
             return min([each for kind in kinds for each in self._due(kind, work, MAX_INTEGER, 1)], default=None)
         if due := [each for kind in kinds for each in self._due(kind, work, now_unix_ms, 1)]:
             return min(due)
         later = [
             row
-            for time, which, by_time, _, values in (kinds if self.exist else ())
+            for time, which, by_time, _, allowed, value in (kinds if self.exist else ())
             for workflow in work.workflows
             for row in self._sql.rows(
-                f"SELECT {time}, number FROM {by_time} WHERE namespace = ? AND workflow = ? AND {time} > ?"
-                f" AND {which} ORDER BY {time} LIMIT 1",
-                (work.namespace, workflow, now_unix_ms, *values),
+                f"SELECT {time}, number FROM {by_time} WHERE namespace = ?2 AND workflow = ?3 AND {time} > ?4"
+                f" AND {which} AND {allowed} ORDER BY {time} LIMIT 1",
+                (value, work.namespace, workflow, now_unix_ms),
             )
         ]
         return min([(time, number) for time, number in later], default=None)
@@ -394,39 +406,58 @@ class SqlWorkflowTables:
         return self._runs(f"INDEXED BY {which} status >= 4 AND ended_unix_ms < ? {order}", before_unix_ms, limit)
 
     def listed(self, wanted: RunFilter, below: int, limit: int) -> tuple[Sequence[RunRecord], int]:
-        """Look at the newest `limit` runs below a number. Return those that match, and where to continue, or 0."""
-        scope: list[tuple[str, tuple[Value, ...]]] = [
-            ("runs_by_status WHERE namespace = ? AND status = ?", (wanted.namespace, int(status)))
-            for status in dict.fromkeys(wanted.statuses or RunStatus)
-        ]
-        if wanted.agent:
-            scope = [(f"runs_by_agent WHERE {_AGENT}", (wanted.namespace, wanted.agent))]
-        order = "AND number < ? ORDER BY number DESC LIMIT ?"
-        seen = [
-            run
-            for which, values in scope
-            for run in self._runs(f"INDEXED BY {which} {order}", *values, below or MAX_INTEGER, limit + 1)
-        ]
-        seen.sort(reverse=True)
-        matching = [
-            run
-            for run in seen[:limit]
-            if run.agent.startswith(wanted.prefix)
-            and wanted.workflow in ("", run.workflow)
-            and (not wanted.statuses or run.status in wanted.statuses)
-        ]
-        return matching, seen[limit - 1].number if len(seen) > limit else 0
+        """Return the newest matching runs below a number, and where to continue, or 0. A page can be short."""
+        first, statuses = wanted.agent or wanted.prefix, sorted(set(map(int, wanted.statuses or RunStatus)))
+        if not (self.exist and first.startswith(wanted.prefix)):
+            return [], 0
+        end = first + ("\x01" if wanted.agent else AFTER_ANY_NAME)
+        values = (wanted.namespace, first, end, wanted.workflow, below or MAX_INTEGER)
+        is_own, newest = "agent >= ?2 AND agent < ?3", "number < ?5 ORDER BY number DESC"
+        matches = f"{is_own} AND ?4 IN ('', workflow) AND +status IN ({', '.join(map(str, statuses))})"
+        select = "SELECT number FROM runs INDEXED BY {} WHERE namespace = ?1".format
+        by_agent, by_status = select("runs_by_agent"), select("runs_by_status")
+        if wanted.workflow and self._is_indexed:
+            by_status = f"{select('runs_by_workflow')} AND workflow = ?4"
+        ordered = (
+            [f"{by_agent} AND agent = ?2"]
+            if wanted.agent
+            else [f"{by_status} AND status = {each}" for each in statuses]
+        )
+        for reach in _LISTING_REACHES:
+            if first and not self._number(f"{by_agent} AND {is_own} LIMIT 1 OFFSET ?6", *values, reach):
+                scopes, lowest = [by_agent], 0  # These agents have so few runs that all of them can be sorted.
+            else:
+                scopes = ordered
+                lowest = max(self._number(f"{each} AND {newest} LIMIT 1 OFFSET ?6", *values, reach) for each in scopes)
+            queries = [f"{each} AND {matches} AND number >= ?6 AND {newest} LIMIT ?7" for each in scopes]
+            found = [number for query in queries for (number,) in self._sql.rows(query, (*values, lowest, limit + 1))]
+            if len(found) > limit or not lowest:
+                break
+        found.sort(reverse=True)
+        return [self._indexed(number) for number in found[:limit]], found[limit - 1] if len(found) > limit else lowest
 
     def save_run(self, run: RunRecord) -> None:
         row = [int(each) if isinstance(each, int) else each for each in run]
-        self._remember((*row, self._put("runs", row)), run)
-        self._note(run.target)
+        if (before := self._records.get(run.number)) is None:
+            self._put("runs", row)
+        else:  # SQLite rewrites only the indexes of the columns that an update names.
+            changed = {name: new for name, old, new in zip(run._fields, before, row, strict=True) if old != new}
+            changed["sum"] = self._record_change("runs", row)
+            update = f"UPDATE runs SET {' = ?, '.join(changed)} = ? WHERE number = ?"
+            self._sql.execute(update, (*changed.values(), run.number))
+            self._forget(run.number)
+        self._remember(run)
+        if run.ready_unix_ms:
+            self._due_rows.note(TIMED_RUNS if run.has_timer else QUEUED_RUNS, run, run.ready_unix_ms)
+        is_news = before is None or before.ready_unix_ms or run.ready_unix_ms or before.cancel or run.cancel
+        self._note(run.target, [run.workflow] if is_news else ())
 
     def remove_run(self, run: RunRecord) -> None:
         self._pass_links_up(run.namespace, run.number)
         for table in _OF_RUNS:
             self._delete(table, "run = ?", run.number)
         self._delete("runs", "number = ?", run.number)
+        self._forget(run.number)
         self._note(run.target)
 
     def remove_agent(self, target: Target) -> Sequence[int]:
@@ -443,6 +474,8 @@ class SqlWorkflowTables:
             self._pass_links_up(target.namespace, number)
         for table in _OF_RUNS:
             self._delete(table, f"run IN (SELECT number FROM runs WHERE {_AGENT})", *names)
+        for (number,) in self._sql.rows(f"SELECT number FROM runs WHERE {_AGENT}", names):
+            self._forget(number)
         for table in _OF_AGENTS:
             self._delete(table, _AGENT, *names)
         self._note(target)
@@ -604,74 +637,42 @@ class SqlWorkflowTables:
 
     def due_schedules(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[Schedule]:
         """Return the schedules that are due until a time, the earliest first."""
-        due = self._due(_DUE_SCHEDULES, work, until_unix_ms, limit)
+        due = self._due(DUE_SCHEDULES, work, until_unix_ms, limit)
         return [each for _, number in due for each in self._schedules("WHERE number = ?", number)]
 
     def save_schedule(self, schedule: Schedule) -> None:
         self._put("schedules", schedule)
-        self._note(Target(schedule.namespace, schedule.agent))
+        self._due_rows.note(DUE_SCHEDULES, schedule, schedule.due_unix_ms)
+        self._note(Target(schedule.namespace, schedule.agent), [schedule.workflow])
 
     def remove_schedule(self, schedule: Schedule) -> None:
         self._delete("schedules", "number = ?", schedule.number)
 
-    def _due(self, kind: _Timed, work: Work, until_unix_ms: int, limit: int) -> list[tuple[int, int]]:
+    def _due(self, kind: Timed, work: Work, until_unix_ms: int, limit: int) -> list[tuple[int, int]]:
         """Return the times and numbers of the first rows that a worker can take until a time."""
         if not (self.exist and limit):
             return []
         workflows = dict.fromkeys(work.workflows)
-        found = [each for workflow in workflows for each in self._due_of(kind, work, workflow, until_unix_ms, limit)]
+        found = [each for name in workflows for each in self._due_rows.first(kind, work, name, until_unix_ms, limit)]
         return sorted(found)[:limit]
 
-    def _due_of(self, kind: _Timed, work: Work, workflow: str, until_unix_ms: int, limit: int) -> list[tuple[int, int]]:
-        """Read the rows that are due and those of the worker's agents side by side, until either gives the answer.
-
-        So a claim is slowed neither by a queue of other agents nor by the sleeping runs of its own.
-        """
-        time, first = kind.time, work.agent or work.prefix
-        end = first + ("\x01" if work.agent else AFTER_ANY_NAME)
-        due = self._sql.each(
-            f"SELECT {time}, number, agent FROM {kind.by_time} WHERE namespace = ? AND workflow = ? AND {kind.which}"
-            f" AND {time} <= ? ORDER BY {time}, number",
-            (work.namespace, workflow, *kind.values, until_unix_ms),
-        )
-        own = self._sql.each(
-            f"SELECT {time}, number, workflow FROM {kind.by_agent} WHERE namespace = ? AND agent >= ? AND agent < ?"
-            f" AND {kind.which}",
-            (work.namespace, first, end, *kind.values),
-        )
-        by_time, by_agent = list[tuple[int, int]](), list[tuple[int, int]]()
-        with closing(due), closing(own):
-            for unix_ms, number, agent in due:
-                if first <= agent < end:
-                    by_time.append((unix_ms, number))
-                    if len(by_time) == limit:
-                        break
-                elif (row := next(own, None)) is None:
-                    return by_agent
-                elif row[2] == workflow and row[0] <= until_unix_ms:
-                    by_agent.append((row[0], row[1]))
-        return by_time
-
     def _runs(self, which: str, *values: Value) -> list[RunRecord]:
-        found = []
-        for row in self._sql.rows(f"SELECT * FROM runs {which}", values) if self.exist else ():
-            if (run := self._decoded.get(row)) is None:
-                run = RunRecord._make(_checked(self._sql, "runs", row))
-                run = run._replace(
-                    status=RunStatus(run.status),
-                    cancel=Cancel(run.cancel),
-                    has_timer=bool(run.has_timer),
-                    has_turn=bool(run.has_turn),
-                )
-                self._remember(row, run)
-            found.append(run)
-        return found
+        numbers = self._sql.rows(f"SELECT number FROM runs {which}", values) if self.exist else ()
+        return [self._indexed(number) for (number,) in numbers]
 
-    def _remember(self, row: Row, run: RunRecord) -> None:
-        """A command reads the same row many times. The key is the whole row, so damage is still noticed."""
-        if len(self._decoded) >= _DECODED_KEPT:
-            self._decoded.clear()
-        self._decoded[row] = run
+    def _indexed(self, number: int) -> RunRecord:
+        if (run := self.run_numbered(number)) is None:
+            raise DatabaseDamagedError(self._sql.path, f"an index names the run {number}, which is missing")
+        return run
+
+    def _remember(self, run: RunRecord) -> None:
+        self._records[run.number] = self._records_by_id[run.namespace, run.agent, run.id] = run
+        if len(self._records) > _RUNS_KEPT:
+            self._forget(next(iter(self._records)))
+
+    def _forget(self, number: int) -> None:
+        if (run := self._records.pop(number, None)) is not None:
+            self._records_by_id.pop((run.namespace, run.agent, run.id), None)
 
     def _run(self, which: str, *values: Value) -> RunRecord | None:
         return next(iter(self._runs(which, *values)), None)
@@ -691,10 +692,13 @@ class SqlWorkflowTables:
         row = self._sql.row(query, values) if self.exist else None
         return 0 if row is None else int(row[0])
 
-    def _put(self, table: str, row: Sequence[Value]) -> int:
-        """Store a row, and return its checksum."""
-        total = row_sum(*_portable(row))
+    def _put(self, table: str, row: Sequence[Value]) -> None:
+        total = self._record_change(table, row)
         self._sql.execute(f"INSERT OR REPLACE INTO {table} VALUES ({'?, ' * len(row)}?)", (*row, total))
+
+    def _record_change(self, table: str, row: Sequence[Value]) -> int:
+        """Add a row to the hash of the command, and return its checksum."""
+        total = row_sum(*_portable(row))
         self._changes.append(b"+%b %d" % (table.encode(), total))
         return total
 
@@ -702,9 +706,9 @@ class SqlWorkflowTables:
         self._sql.execute(f"DELETE FROM {table} WHERE {which}", values)
         self._changes.append(b"-%b %d" % (table.encode(), row_sum(*_portable(values))))
 
-    def _note(self, target: Target) -> None:
+    def _note(self, target: Target, workflows: Sequence[str] = ()) -> None:
         if self._changed_agents is not None:
-            self._changed_agents[target] = None
+            self._changed_agents.setdefault(target, set()).update(workflows)
             if len(self._changed_agents) > _CHANGED_KEPT:
                 self._changed_agents = None
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import json
+import random
 from contextlib import closing
 from dataclasses import replace
 
@@ -140,6 +142,9 @@ def test_the_format_changes_only_with_the_first_row(store):
     assert store.rows.first_due(Work("demo", ["w"], "a", ""), NOW) is None
     store.start()
     assert store.database._sql.format == workflows.WORKFLOWS_FORMAT
+    store.start("b", has_marks=True)
+    assert store.database._sql.format == workflows.INDEXED_FORMAT
+    assert [run.agent for run in store.rows.listed(workflows.RunFilter("demo", workflow="w"), 0, 9)[0]] == ["b", "a"]
 
 
 @pytest.mark.slow(keep=1)
@@ -543,3 +548,58 @@ def test_the_work_for_a_run_does_not_grow_with_the_number_of_runs(store, others,
 
     few = instructions(10)
     assert instructions(400) < few + 200
+
+
+def instructions_of(store, function):
+    done = []
+    store.database._sql._connection.set_progress_handler(lambda: done.append(1), 1)
+    function()
+    store.database._sql._connection.set_progress_handler(None, 0)
+    return len(done)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("apart_ms", [0, 1])
+def test_a_backlog_of_others_is_passed_once_and_is_not_read_for_a_listing(store, apart_ms):
+    def costs(count):
+        names = [f"{count}{customer}/{number}" for customer in "xy" for number in range(count)]
+        store.all([replace(start(name), time_unix_ms=NOW + at * apart_ms) for at, name in enumerate(names)])
+        store.do(replace(start(f"{count}z/1", has_marks=True), workflow=f"rare{count}"))
+        for _ in range(2):
+            store.claim("", prefix=f"{count}y/")
+        looks = [
+            lambda: store.claim("", prefix=f"{count}y/"),
+            lambda: store.rows.listed(workflows.RunFilter("demo", prefix=f"{count}z/"), 0, 100),
+            lambda: store.rows.listed(workflows.RunFilter("demo", workflow=f"rare{count}"), 0, 100),
+        ]
+        return [instructions_of(store, look) for look in looks]
+
+    for few, many in zip(costs(10), costs(200), strict=True):
+        assert many < few + 100
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_marks", [False, True], ids=["format 5", "format 6"])
+def test_claims_and_listings_find_what_a_scan_of_all_runs_finds(store, monkeypatch, has_marks):
+    monkeypatch.setattr(workflows, "_LISTING_REACHES", (2, 9))
+    monkeypatch.setattr(workflows, "_RUNS_KEPT", 20)
+    rng, started, prefixes = random.Random(1), [], ["", "x/", "y/", "y/1", "y/12"]
+    for number in range(80):
+        command = start(f"{rng.choice('xy')}/{rng.randrange(20)}", str(number), has_marks=has_marks)
+        started += store.do(replace(command, time_unix_ms=NOW + rng.randrange(5), workflow=rng.choice("wwv"))).runs
+        if rng.random() < 0.4:
+            store.all(map(end, store.do(claim(rng.choice(prefixes[2:]), key=str(number))).runs))
+        every = [store.now(run) for run in started]
+        ready = sorted((run.ready_unix_ms, run) for run in every if run.ready_unix_ms and run.workflow == "w")
+        for prefix in prefixes:
+            own = [run for _, run in ready if run.agent.startswith(prefix)]
+            assert store.rows.ready(Work("demo", ["w"], prefix, ""), NOW, 2) == own[:2]
+    for parts in itertools.product(prefixes, ["", "y/1"], ["", "v"], [(), (RunStatus.DONE,)]):
+        wanted = workflows.RunFilter("demo", *parts)
+        found, below = store.rows.listed(wanted, 0, 3)
+        while below:
+            page, below = store.rows.listed(wanted, below, 3)
+            found += page
+        own = [run for run in every if run.agent.startswith(wanted.prefix) and wanted.agent in ("", run.agent)]
+        own = [run for run in own if wanted.workflow in ("", run.workflow)]
+        assert found[::-1] == [run for run in own if run.status in (wanted.statuses or RunStatus)]
