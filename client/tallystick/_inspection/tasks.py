@@ -133,6 +133,7 @@ class Survey:
     def _coroutines(self, task: _Task) -> Iterator[types.CoroutineType[Any, Any, Any]]:
         """Yield the coroutines of a waiting task from the outside in, until it enters the client."""
         each: object = self.coroutine if task is self.main else task.get_coro()
+        each = getattr(each, "__wrapped__", each)  # `workflows/loop_hooks.py` has wrapped it.
         while isinstance(each, types.CoroutineType) and each.cr_frame is not None and not is_of_client(each.cr_frame):
             yield each
             each = each.cr_await

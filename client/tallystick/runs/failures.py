@@ -28,7 +28,7 @@ class Failure:
         calls_before: the number of calls that the scope had begun by then.
     """
 
-    error: Exception
+    error: BaseException
     notes: list[Note]
     is_waiting: bool
     calls_before: int
@@ -73,7 +73,7 @@ class Failures:
             (label for key, (_, calls, label) in self._last_effects.items() if key in chain or calls > since), ""
         )
 
-    def add(self, error: Exception, notes: list[Note], *, is_waiting: bool) -> None:
+    def add(self, error: BaseException, notes: list[Note], *, is_waiting: bool) -> None:
         """Record the failure of a call."""
         self._raised.append(Failure(error, notes, is_waiting, self._calls))
 
@@ -85,7 +85,7 @@ class Failures:
 
     def forgotten_by(self, error: BaseException) -> list[Failure]:
         """Return the failures to forget if this error ends the execution."""
-        if not self._raised or self.was_interrupted or _is_kill(error):
+        if not self._raised or self.was_interrupted or (_is_kill(error) and not self._matching(error)):
             return []
         if isinstance(error, TallystickError):
             return self._matching(error)

@@ -5,6 +5,7 @@ claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, 
 
     arguments.py       reads the stored arguments
     code.py            runs the function, and asks `tallystick._inspection` what its tasks do
+    loop_hooks.py      learns of the tasks and threads that async code starts
     control.py         adds the parts below to the path of a call, which is in `runs/replay.py`
     waits.py           sleeps, and waits for messages, answers and other runs
     delays.py          waits for the next attempt at a step, or for a worker with newer code

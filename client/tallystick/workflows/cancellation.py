@@ -14,6 +14,7 @@ import asyncio
 import logging
 import math
 from collections import Counter
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final
 
@@ -36,7 +37,7 @@ _QUIET_S: Final = 2.0
 _LONGEST_S: Final = 60.0
 """The same, whatever its tasks are doing."""
 _LOOK_AGAIN_S: Final = 0.1
-_PLACE, _ENDED, _CONTINUED = "place", "ended", "continued"
+_PLACE, _ENDED, _CONTINUED, _OWN = "place", "ended", "continued", "own"
 
 logger = logging.getLogger(__name__)
 
@@ -51,6 +52,8 @@ class Cancellation:
     def __init__(self, stored: workflow_pb2.RunInfo, scope: Scope, code: Code, suspension: Suspension) -> None:
         self.is_wanted = bool(stored.cancel)
         self.is_delivered = False
+        self.own_errors: Final[dict[str, BaseException]] = {}
+        """The last `CancelledError` that each step has raised by itself, by its label, with the newest at the end."""
         self._is_replaying = stored.has_run_before
         """The code has made no new call yet, so it may have kept results before it."""
         self._stored, self._scope, self._code, self._suspension = stored, scope, code, suspension
@@ -63,6 +66,8 @@ class Cancellation:
         """For the name of each call in progress on a thread, the task that makes it."""
         self._at_work: dict[Call, bool] = {}
         """The calls that threads are making, each with whether it began before the cancel."""
+        self._jobs: dict[str, dict[Future[object], bool]] = {}
+        """The same for what async steps have given to executors, by the names of their calls."""
         self._threads = scope.run.cancels
         self._threads.on_passed = self._interrupt_waits_soon
         self._retries = stored.retries
@@ -93,6 +98,8 @@ class Cancellation:
 
     def close(self) -> None:
         """Call this when the execution is over."""
+        for name in list(self._jobs):
+            self._leave_jobs(name)
         if self._delivering is not None:
             self._delivering.cancel()
 
@@ -125,11 +132,13 @@ class Cancellation:
         if call.name == self._last_kept:
             self._last_kept = ""
 
-    def call_ends(self, call: Call) -> None:
+    def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call."""
         self._outermost.pop(call.name, None)
         self._tasks.pop(call.name, None)
         self.rests(call)
+        if call.name in self._jobs and not (is_cancel(error) or self.is_delivered):
+            self._leave_jobs(call.name, is_meant=error is None and call.attempts <= 1)
         if call.key in self._open:
             del self._open[call.key]
             self._returned, self._returned_s = self._returned + 1, self._loop.time()
@@ -137,6 +146,9 @@ class Cancellation:
 
     async def admit(self, call: Call) -> None:
         """Raise the cancel in a call, unless the code got its stored outcome before the cancel or in spite of it."""
+        if self._stored.has_run_before and (own := self._scope.run.replay.notes.get(CANCELLED, _own_key(call))):
+            await self._scope.order.wait(own.seq)
+            raise self._raised_by(call, asyncio.CancelledError(), own)
         if not call.has_outcome or self.came_before(call):
             try:
                 await self.hold(call)
@@ -154,15 +166,30 @@ class Cancellation:
         """Record that a call has no effect until it is admitted again."""
         self._at_work.pop(call, None)
 
+    def add_job(self, name: str, job: Future[object]) -> None:
+        """Record that the async step with this name has given work to a thread, which no cancel interrupts."""
+        if name in self._outermost:
+            jobs = self._jobs.setdefault(name, {})
+            jobs[job] = not self.is_delivered or self._outermost[name] in self._reached
+            job.add_done_callback(jobs.pop)
+
+    def _leave_jobs(self, name: str, *, is_meant: bool = False) -> None:
+        if self._jobs.pop(name) and not is_meant:
+            logger.warning("run %s no longer waits for a thread that step %s has started", self._stored.id, name)
+
     async def wait_for_threads(self, *, is_cleanup: bool = False) -> None:
         """Wait for the steps that work on threads. Cleanup waits only for those that began before the cancel."""
         until_s = self._loop.time() + THREAD_STEPS_S
         while not self._suspension.over.done():
             waiting = {self._outermost.get(wait.call) for wait in self._suspension.waits}
             calls = [call for call, is_earlier in self._at_work.items() if is_earlier or not is_cleanup]
-            if not (calls := [call for call in calls if self._outermost.get(call.name, "") not in waiting]):
+            calls = [call for call in calls if self._outermost.get(call.name, "") not in waiting]
+            names = [name for name, jobs in self._jobs.items() if (any(jobs.copy().values()) if is_cleanup else jobs)]
+            if not (calls or names):
                 return
             if self._loop.time() >= until_s:
+                for name in names:
+                    self._leave_jobs(name)
                 for call in calls:
                     logger.warning("run %s no longer waits for the thread of step %s", self._stored.id, call.label)
                     self.rests(call)
@@ -207,6 +234,21 @@ class Cancellation:
         """Remember a call that the cancel has ended. Its result may be stored all the same, and must not count."""
         if self.is_delivered and call.key in self._open:
             self._add_note(_ENDED, call.key)
+
+    def note_if_own(self, call: Call, error: BaseException) -> None:
+        """Remember a `CancelledError` of a step that nobody has cancelled. A replay must not put the cancel there."""
+        task, is_over = asyncio.current_task(), self.is_delivered or self._suspension.over.done()
+        if task and not (task.cancelling() or is_over or call.has_lost or call.caller.scope.inside):
+            self._raised_by(call, error, self._scope.run.replay.notes.add(CANCELLED, _own_key(call), {}))
+
+    def as_raised(self, error: BaseException) -> BaseException:
+        """Return the error that has ended the code as its step raised it, since tasks replace a `CancelledError`."""
+        return next(reversed(self.own_errors.values()), error) if is_cancel(error) else error
+
+    def _raised_by(self, call: Call, error: BaseException, note: Note) -> BaseException:
+        self._scope.failures.add(error, [note], is_waiting=False)
+        self.own_errors.pop(call.label, None)
+        return self.own_errors.setdefault(call.label, error)
 
     # Threads, which get the cancel only in calls
 
@@ -346,6 +388,10 @@ class Cancellation:
             "place where it had been, so its cleanup may differ. Either its code has changed, or it waits for "
             "something outside steps: put slow work into steps, and use agent.sleep for timers"
         )
+
+
+def _own_key(call: Call) -> str:
+    return digest_of([_OWN, call.key])
 
 
 def is_cancel(error: BaseException | None) -> bool:

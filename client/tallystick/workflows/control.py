@@ -117,6 +117,8 @@ class WorkflowControl:
             await self._output.withdraw(call)
         if isinstance(error, Exception | None):
             await self._cancellation.note_outcome(call)
+        elif isinstance(error, asyncio.CancelledError) and call.label not in WAITS:
+            self._cancellation.note_if_own(call, error)
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         if call.failure is not None and isinstance(error, Unavailable | Undecided):
@@ -126,11 +128,11 @@ class WorkflowControl:
             if is_cancel(error):
                 self._cancellation.note_cancel(call)
         finally:
-            self._cancellation.call_ends(call)
+            self._cancellation.call_ends(call, error)
             self._suspension.count_call(call.caller.scope, -1)
 
     def replays_cancel(self, label: str) -> bool:
-        return self._cancellation.is_delivered or label in WAITS
+        return self._cancellation.is_delivered or label in WAITS or label in self._cancellation.own_errors
 
     def emit(self, scope: Scope, kind: workflow_pb2.OutputKind.ValueType, value: object) -> None:
         """Add an event to the output. Any thread may call this."""

@@ -46,6 +46,7 @@ from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.delays import Delays
 from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.hold import Hold
+from tallystick.workflows.loop_hooks import hook
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.saves import Saves
 from tallystick.workflows.step_output import StepOutput
@@ -351,6 +352,8 @@ class Execution:
         agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
         self.run.given_agent, self.run.effect_seed = agent, self._stored.token
         function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict)
+        if self._blocking is None:
+            hook(self.run.loop)
         with scope.entered():
             code = self._code.start(function)
         self.cancellation.start(self._last_kept)
@@ -370,7 +373,7 @@ class Execution:
         scope.failures.has_ended = True
         if cleanup := scope.failures.cleanup_while_waiting(error):
             cleaned_up_while_waiting(cleanup)
-        failures = scope.failures.that_ended(error)
+        failures = scope.failures.that_ended(self.cancellation.as_raised(error))
         ending = [note for failure in failures for note in failure.notes]
         forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)
         children = [] if isinstance(error, GiveUp) else await self.children.that_ended(failures)

@@ -81,7 +81,7 @@ class TimeLimit:
 def frames_of(task: asyncio.Task[Any]) -> list[FrameType]:
     """Return the frames in which a task waits, outermost first, without those of asyncio."""
     frames: list[FrameType | None] = []
-    awaited: object = task.get_coro()
+    awaited: object = getattr(task.get_coro(), "__wrapped__", task.get_coro())
     for _ in range(_DEPTH):
         if isinstance(awaited, CoroutineType):
             frames.append(awaited.cr_frame)

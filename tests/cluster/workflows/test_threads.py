@@ -107,6 +107,68 @@ async def test_the_cleanup_and_the_end_wait_for_a_step_on_a_thread(client, folde
         assert effects == ["begun", "sent"] + ["undone"] * cleans_up
 
 
+def book_slowly(current):
+    effects.append("begun")
+    until_sync(lambda: current.cancellation.is_delivered)
+    time.sleep(0.3)  # Cleanup that didn't wait would come first.
+    effects.append("sent")
+
+
+@tallystick.step
+async def book_on_own_thread(has_pool):
+    current = execution.current_execution()
+    if not has_pool:
+        await asyncio.to_thread(book_slowly, current)
+    loop, pool = asyncio.get_running_loop(), futures.ThreadPoolExecutor(1)
+    await asyncio.gather(*[loop.run_in_executor(pool, book_slowly, current) for _ in range(2)])
+
+
+@tallystick.workflow
+async def booking_in_async_step(agent, has_pool, cleans_up):
+    try:
+        await book_on_own_thread(has_pool)
+    finally:
+        if cleans_up:
+            await asyncio.to_thread(tidy_up, "undone")
+
+
+@pytest.mark.parametrize("has_pool", [False, True])
+@pytest.mark.parametrize("cleans_up", [False, True])
+async def test_the_cleanup_and_the_end_wait_for_the_thread_of_an_async_step(client, folder, has_pool, cleans_up):
+    async with tallystick.connect(folder, timeout_s=60) as own, own.worker(booking_in_async_step):
+        run = await own.agent(f"own/{has_pool}/{cleans_up}").start(booking_in_async_step, has_pool, cleans_up)
+        await asyncio.to_thread(until_sync, lambda: effects)
+        await run.cancel()
+        with pytest.raises(tallystick.RunCancelled):
+            await run.result(timeout_s=WITHIN_S)
+        assert effects == ["begun", "sent"] + ["undone"] * cleans_up
+
+
+async def leave_program():
+    await asyncio.sleep(0)
+    sys.exit(3)
+
+
+@tallystick.step(attempts=1)
+async def leave_in_task():
+    await asyncio.create_task(leave_program())
+
+
+@tallystick.workflow
+async def exiting_task(agent, place):
+    asyncio.create_task(leave_program()).cancel()
+    if place == "race":
+        await agent.first(leaving=leave_program(), waiting=agent.receive())
+    await asyncio.gather(leave_in_task() if place == "step" else leave_program())
+
+
+@pytest.mark.parametrize("place", ["task", "race", "step"])
+async def test_an_exit_in_a_task_fails_only_its_run(folder, place):
+    async with tallystick.connect(folder, timeout_s=60) as own:
+        with pytest.raises(RuntimeError, match=r"called sys\.exit"):
+            await own.agent(f"exit/{place}").run(exiting_task, place)
+
+
 @tallystick.step(attempts=2, backoff=0)
 def unlucky_download(port):
     effects.append("attempt")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from datetime import UTC, datetime
 
 import pytest
@@ -282,3 +283,35 @@ async def test_a_retry_leaves_an_awaited_run_alone_that_is_no_child(cluster, cli
         await run.retry()
         await cluster.sleep(5)
         assert [await run.status(), await stranger.status()] == ["failed"] * 2
+
+
+@tallystick.step
+async def awaits_a_cancelled_task():
+    happened.append("attempt")
+    if "repaired" not in happened:
+        task = asyncio.create_task(asyncio.sleep(1))
+        task.cancel()
+        await task
+
+
+@tallystick.workflow
+async def meets_a_foreign_cancel(agent, suppresses, is_parallel):
+    with suppress(*[asyncio.CancelledError] * suppresses):
+        await (asyncio.gather(awaits_a_cancelled_task()) if is_parallel else awaits_a_cancelled_task())
+    await agent.receive()
+
+
+@pytest.mark.parametrize("is_parallel", [False, True])
+@pytest.mark.parametrize("suppresses", [False, True])
+@simulated()
+async def test_a_steps_own_cancelled_error_is_remembered_like_a_failure(cluster, client, suppresses, is_parallel):
+    async with client.worker(meets_a_foreign_cancel):
+        run = await client.agent("a").start(meets_a_foreign_cancel, suppresses, is_parallel)
+        if not suppresses:
+            await has_status(run, "failed")
+            happened.append("repaired")
+            await run.retry()
+        await has_status(run, "waiting")
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert happened.count("attempt") == (1 if suppresses else 2)

@@ -1,0 +1,90 @@
+"""Watches the tasks and threads that async workflows start, which asyncio reports to nobody.
+
+It wraps two public methods of the event loop, so the program keeps its own task factory and its own executors. Calls
+from outside a workflow pass through unchanged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from typing import Any, Final, cast
+from weakref import WeakSet
+
+from tallystick._inspection.stacks import is_from_signal_handler
+from tallystick.runs.current import CURRENT
+
+_hooked: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
+
+
+def hook(loop: asyncio.AbstractEventLoop) -> None:
+    """Wrap the methods of a loop, unless that has been done."""
+    if loop in _hooked:
+        return
+    plain_task, plain_job = loop.create_task, loop.run_in_executor
+
+    def create_task(coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:
+        is_own = (scope := CURRENT.get()) is not None and scope.run.workflow and asyncio.iscoroutine(coro)
+        return plain_task(_WithoutExit(coro) if is_own else coro, **options)
+
+    def run_in_executor(executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+        if (scope := CURRENT.get()) is None or not (scope.inside and scope.run.workflow):
+            return plain_job(executor, func, *args)
+        job = _Job(executor)
+        future = plain_job(None, job.run, func, *args) if executor is None else plain_job(cast("Any", job), func, *args)
+        future.add_done_callback(lambda _: job.work.cancel())  # That ends it only if it has not begun.
+        cast("Any", scope.run.execution).cancellation.add_job(scope.inside, job.work)
+        return future
+
+    vars(loop).update(create_task=create_task, run_in_executor=run_in_executor)
+    _hooked.add(loop)
+
+
+class _Job:
+    """One call of `run_in_executor`. A cancel ends asyncio's future at once, but `work` ends with the function."""
+
+    def __init__(self, executor: Any) -> None:
+        self.work: Future[Any] = Future()
+        self._executor = executor
+
+    def submit(self, *call: Any) -> Future[Any]:
+        """Stand in for the program's executor. If that has processes, it could not pickle `run`."""
+        self.work = self._executor.submit(*call)
+        return self.work
+
+    def run(self, function: Callable[..., object], *args: object) -> object:
+        if not self.work.set_running_or_notify_cancel():
+            return None
+        try:
+            return function(*args)
+        finally:
+            self.work.set_result(None)
+
+
+class _WithoutExit(Coroutine[Any, Any, Any]):
+    """Lets `sys.exit` fail a task, and not end the loop. An `async def` would miss a cancel before its first line."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        self.__wrapped__, self._pid = coroutine, os.getpid()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)
+
+    def __await__(self) -> Any:
+        return self.__wrapped__.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._resume(self.__wrapped__.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._resume(self.__wrapped__.throw, *error)
+
+    def _resume(self, method: Callable[..., Any], *args: Any) -> Any:
+        try:
+            return method(*args)
+        except SystemExit as error:
+            if os.getpid() != self._pid or is_from_signal_handler(error):
+                raise
+            raise RuntimeError("a task of the workflow called sys.exit") from error
