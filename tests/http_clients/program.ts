@@ -1,6 +1,6 @@
 // A backend whose types are generated from the OpenAPI document.
 import createClient from "openapi-fetch";
-import type { paths } from "./api.js";
+import type { components, paths } from "./api.js";
 
 declare const process: { argv: string[] };
 const [baseUrl, secret] = process.argv.slice(2);
@@ -26,6 +26,9 @@ const refused = await api.POST("/v1/agents/{agent}/log", {
   params: { path: { agent }, header: { "if-match": '"0"' } },
   body: { operations: [{ kind: "set", path: "/n", value: 1 }] },
 });
+// The name of an event decides the type of its data.
+export const idsIn = (each: components["schemas"]["RunEvent"]): string[] =>
+  each.event === "questions" ? each.data.items.map(({ id }) => id) : [];
 // @ts-expect-error The types know the statuses.
 const wrong = ended.data!.status === "finished";
 console.log(JSON.stringify([question.value, ended.data!.result, refused.error!.reason, wrong]));

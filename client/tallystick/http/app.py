@@ -19,7 +19,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from tallystick._version import __version__
-from tallystick.http import agents, limits, models, problems, runs
+from tallystick.http import agents, event_stream, limits, models, problems, runs
 from tallystick.http.answers import HEADERS, answer
 from tallystick.http.auth import Auth, BearerAuth
 from tallystick.http.conditions import STATE_TAG, refuse_other_conditions
@@ -138,7 +138,15 @@ def _document(app: FastAPI, *, needs_token: bool) -> dict[str, Any]:
     schemas = document["components"]["schemas"]
     for name in ("HTTPValidationError", "ValidationError"):
         del schemas[name]
-    schemas["Problem"] = TypeAdapter(models.Problem).json_schema()
+    events = []
+    for name, model in models.RUN_EVENTS.items():
+        schemas[model.__name__] = TypeAdapter(model).json_schema(ref_template="#/components/schemas/{model}")
+        schemas[model.__name__].pop("$defs", None)  # Other routes have added those.
+        members = {"event": {"const": name}, "data": {"$ref": f"#/components/schemas/{model.__name__}"}}
+        events.append({"type": "object", "properties": members, "required": list(members)})
+    schemas["RunEvent"] = {"description": "The name of a server-sent event, and its parsed data.", "oneOf": events}
+    output = document["paths"]["/v1/agents/{agent}/runs/{run}/output"]["get"]["responses"]["200"]
+    output["content"] = {event_stream.MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/RunEvent"}}}
     for name, schema in schemas.items():
         if name.startswith("New"):  # Generators of types take a member with a default for one that is always there.
             for member in schema["properties"].values():

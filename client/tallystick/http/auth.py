@@ -33,11 +33,13 @@ _ADMITTED: Final = "tallystick.admitted"
 _FACTS: Final = "tallystick.facts"
 _MISSING: Final = "tallystick.missing"
 
-Start: TypeAlias = Callable[[IfBusy], Awaitable[RunHandle[Any]]]
+Start: TypeAlias = Callable[[IfBusy], Awaitable[str]]
 
 
 class Auth:
     """Decides for each request which client serves it, and what it may touch and see."""
+
+    max_body_bytes: int = limits.BODY_BYTES
 
     def enter(self, request: Request, *, takes_cookie: bool) -> AbstractContextManager[Store]:
         """Return the store of the caller, for the time of the request. Raises `HTTPException` to refuse it."""
@@ -56,7 +58,7 @@ class Auth:
 
     async def start(self, _request: Request, _agent: str, _run_id: str | None, if_busy: IfBusy, start: Start, /) -> str:
         """Make a start that has been admitted, and return the id of its run."""
-        return (await start(if_busy)).id
+        return await start(if_busy)
 
     async def retry(self, _request: Request, run: RunHandle[Any], /) -> None:
         """Make a retry that has been admitted."""

@@ -7,6 +7,9 @@ from typing import Final
 BODY_BYTES: Final = 4 * 1024 * 1024
 """Size of a request's body. A larger one is refused with 413."""
 
+USER_BODY_BYTES: Final = 256 * 1024
+"""The same for the users of a `Policy`, unless it sets `max_body_bytes`."""
+
 OPERATIONS: Final = 10_000
 """Operations of a mutation, as on the nodes. More are refused with 413 before they are validated."""
 
@@ -20,7 +23,7 @@ LABEL_BYTES: Final = 200
 """Size of the id and of the workflow's name of a run, as on the nodes."""
 
 SMALL_BODY_BYTES: Final = 64 * 1024
-"""A larger body is parsed on a thread, and with `--forward-tokens` only after a node has accepted the token."""
+"""A larger body is parsed and converted on a thread; with `--forward-tokens`, once a node has accepted the token."""
 
 PAGE_ITEMS: Final = 1000
 """Items of a page. The default is 100."""

@@ -222,6 +222,38 @@ class Question(TypedDict):
     asked: Time
 
 
+class Output(TypedDict):
+    """Something that a run has emitted, the reset of a step's values, or the end, whose value is the run's status."""
+
+    seq: int
+    value: Any
+    step: str
+    attempt: int
+
+
+class Status(TypedDict):
+    """The present status of a run."""
+
+    status: RunStatus
+
+
+class Failure(TypedDict):
+    """The error of a failed run. It is null for the users of a policy."""
+
+    error: str | None
+
+
+class OpenQuestions(TypedDict):
+    """All open questions of a run that the caller may see. They replace those of the previous event."""
+
+    items: list[Question]
+
+
+RUN_EVENTS: dict[str, type] = dict.fromkeys(("value", "reset", "end"), Output)
+"""The data of each event in the stream of a run."""
+RUN_EVENTS |= {"status": Status, "failure": Failure, "questions": OpenQuestions, "problem": Problem}
+
+
 class Context(TypedDict):
     """The content of a shared document."""
 

@@ -43,11 +43,14 @@ class Policy:
             It may be `async`. She never gets a question that Tallystick itself asks.
         send: Whether she may add messages to the inboxes of her agents.
         max_open_runs: While her agents have this many unfinished runs of the workflows in `start`, a further one is
-            refused with 429.
+            refused with 429. Each server process admits her starts one at a time, so N processes can exceed the limit
+            by N - 1.
+        max_body_bytes: The size of her largest request, at most 4 MiB. A larger one is refused with 413.
 
     Raises:
         TypeError: An argument has the wrong type.
-        ValueError: `agents` doesn't keep users apart, or a workflow lacks a parameter that `start` names.
+        ValueError: `agents` doesn't keep users apart, a workflow lacks a parameter that `start` names, or a limit is
+            out of range.
     """
 
     def __init__(
@@ -60,6 +63,7 @@ class Policy:
         answer: Callable[[Any, Question], bool | Awaitable[bool]] | None = None,
         send: bool = False,
         max_open_runs: int = 10,
+        max_body_bytes: int = limits.USER_BODY_BYTES,
     ) -> None:
         if not callable(user) or not (answer is None or callable(answer)) or not isinstance(send, bool):
             raise TypeError("in a Policy, user and answer must be functions, and send must be True or False")
@@ -70,6 +74,9 @@ class Policy:
             raise ValueError(f'agents must be a prefix such as "chat/{{user}}/", with both slashes, not {agents!r}')
         if max_open_runs < 1:
             raise ValueError("max_open_runs must be at least 1")
+        if not 0 < max_body_bytes <= limits.BODY_BYTES:
+            raise ValueError(f"max_body_bytes must be between 1 and {limits.BODY_BYTES}")
+        self.max_body_bytes = max_body_bytes
         self.user, self.agents, self.answer, self.send, self.max_open_runs = user, agents, answer, send, max_open_runs
         self.start = {_name_of(workflow): frozenset(names) for workflow, names in start.items()}
         self.cancel = frozenset(map(_name_of, cancel))

@@ -49,7 +49,7 @@ class PolicyAuth(Auth):
     """Serves the users of an application with its client, as far as its policy allows."""
 
     def __init__(self, client: Client, policy: Policy) -> None:
-        self._store, self._policy = Store(client), policy
+        self._store, self._policy, self.max_body_bytes = Store(client), policy, policy.max_body_bytes
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # of users who are adding a run
 
     def enter(self, request: Request, *, takes_cookie: bool) -> AbstractContextManager[Store]:  # noqa: ARG002
@@ -123,7 +123,7 @@ class PolicyAuth(Auth):
                 may_cancel = self._policy.cancel.issuperset(run.workflow for run in interrupted)
                 _require("interrupt a run that she may not cancel", may_cancel)
                 self._check_limit(set(open_runs).difference(interrupted))
-            started = (await start("queue" if if_busy == "interrupt" else if_busy)).id
+            started = await start("queue" if if_busy == "interrupt" else if_busy)
             try:
                 for run in interrupted:  # The newest comes first, so none begins because the one before it has ended.
                     if run.workflow in self._policy.cancel:

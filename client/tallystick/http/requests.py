@@ -22,7 +22,7 @@ from tallystick._model.json import JSON
 from tallystick._model.log import MAIN
 from tallystick.errors import Invalid, Reason
 from tallystick.http import limits
-from tallystick.http.auth import admit_early
+from tallystick.http.auth import admit_early, auth_of
 from tallystick.http.conditions import refuse_other_conditions
 from tallystick.http.large_bodies import check_large_body, labels_of_start
 from tallystick.http.need import Action, Need, Reads
@@ -176,15 +176,16 @@ async def _need_of(request: Request, action: Action) -> Need:
 
 
 async def _limited_body(request: Request) -> bytes:
-    too_large = f"the body is larger than the limit of {limits.BODY_BYTES} bytes"
+    limit = auth_of(request).max_body_bytes
+    too_large = f"the body is larger than the limit of {limit} bytes"
     declared = request.headers.get("content-length", "")
-    if re.fullmatch(r"[0-9]{1,30}", declared) and int(declared) > limits.BODY_BYTES:
+    if re.fullmatch(r"[0-9]{1,30}", declared) and int(declared) > limit:
         raise HTTPException(413, too_large)
     content = bytearray()
     try:
         async for chunk in request.stream():
             content += chunk
-            if len(content) > limits.BODY_BYTES:
+            if len(content) > limit:
                 raise HTTPException(413, too_large)
     except ClientDisconnect:
         raise HTTPException(400, "the connection was closed before the end of the body") from None

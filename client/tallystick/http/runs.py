@@ -2,9 +2,8 @@
 
 import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated
 from urllib.parse import quote
 
 from fastapi import APIRouter, Query
@@ -16,9 +15,9 @@ from tallystick._model.question_names import is_hold
 from tallystick._rpc.cancellation import cancel_all
 from tallystick.errors import Invalid, NotFound, Reason, Unavailable
 from tallystick.http import limits, models
-from tallystick.http.answers import HEADERS, answer, encoded, page
-from tallystick.http.auth import Auth, admit, admitted_question, auth_of
-from tallystick.http.event_stream import END, STREAM_ROUTE, EventStream, Put, failed_stream, frame, until_disconnected
+from tallystick.http.answers import HEADERS, answer, page
+from tallystick.http.auth import admit, admitted_question, auth_of
+from tallystick.http.event_stream import END, STREAM_ROUTE, EventStream, failed_stream, until_disconnected
 from tallystick.http.need import Need
 from tallystick.http.requests import (
     Cursor,
@@ -31,11 +30,11 @@ from tallystick.http.requests import (
     number_in,
     time_in,
 )
-from tallystick.http.time_slices import TimeSlicer
+from tallystick.http.run_stream import READS, Include, RunStream
+from tallystick.http.store import Store
 from tallystick.runs.questions import Question
-from tallystick.workflows.arguments import Input
-from tallystick.workflows.handle import RunHandle
-from tallystick.workflows.store import IfBusy
+from tallystick.v1 import common_pb2
+from tallystick.workflows.store import IfBusy, start_request
 from tallystick.workflows.values import RunStatus
 
 router = APIRouter(route_class=StrictRoute)
@@ -49,18 +48,17 @@ async def start_run(
 ) -> Response:
     """Store a run of a workflow, which a worker then executes."""
     text = (await request.body()).decode("utf-8-sig")
-    client = (await admit(request, Need("start", agent, workflow=body.workflow, body=text))).client
+    store = await admit(request, Need("start", agent, workflow=body.workflow, body=text))
     if reserved := _OPTIONS_OF_START & body.kwargs.keys():
         raise Invalid(f"no workflow has a parameter named {min(reserved)}", metadata={"field": "kwargs"})
     if body.at is not None and body.delay_s is not None:
         raise Invalid("give either at or delay_s", metadata={"field": "at"})
     run_id, at = idempotency_key if body.id is None else body.id, time_in("at", body.at) or body.delay_s
-    kwargs = {name: Input(value) for name, value in body.kwargs.items()}
+    ref = common_pb2.AgentRef(namespace=store.client.namespace, agent=store.client.agent(agent).name)
 
-    async def start(if_busy: IfBusy) -> RunHandle[Any]:
-        return await client.agent(agent).start(
-            body.workflow, *map(Input, body.args), id=run_id, at=at, timeout=body.timeout_s, if_busy=if_busy, **kwargs
-        )
+    async def start(if_busy: IfBusy) -> str:
+        options = start_request(ref, body.workflow, run_id, at, body.timeout_s, if_busy)
+        return await store.start(options, body.args, body.kwargs, is_large=len(text) > limits.SMALL_BODY_BYTES)
 
     started = await auth_of(request).start(request, agent, run_id, body.if_busy, start)
     location = f"runs/{quote(started, safe='')}"  # It is relative, so it holds behind any proxy.
@@ -133,22 +131,32 @@ async def read_output(
     agent: Name,
     run: Name,
     after: Annotated[str, Query(description="The `seq` of the last event that the reader has.")] = "",
+    include: Annotated[list[Include] | None, Query(description="Further events to send.")] = None,
     last_event_id: LastEventId = None,
 ) -> Response:
     """Stream what a run emits. The data of each event has `seq`, `value`, `step` and `attempt`.
 
     A `value` event has something that the run has emitted. A `reset` event means that its `step` is attempted again, so
     the earlier values of that step no longer count. The `end` event is the last one, and its value is the run's status.
+
+    With `include=status`, a `status` event has the present status and each later one, and a `failure` event has the
+    error. With `include=questions`, a `questions` event lists the run's open questions at first and at each change.
     """
-    need = Need("read", agent, reads="output", run=run)
+    included = sorted(set(include or ()))
+
+    async def admit_all() -> Store:
+        for each in included:
+            await admit(request, Need("read", agent, reads=READS[each], run=run))
+        return await admit(request, Need("read", agent, reads="output", run=run))
+
     try:
-        store = await admit(request, need)
+        store = await admit_all()
     except Unavailable as error:
         return failed_stream(error)
     if last_event_id == END:
         return Response(status_code=204, headers=HEADERS)
-    output = _Output(store.run_to_read(agent, run), last_event_id or after, auth_of(request))
-    return EventStream(partial(output.follow, store.followed_runs), partial(admit, request, need))
+    stream = RunStream(request, store, agent, run, number_in(last_event_id or after, "after"), included)
+    return EventStream(stream.follow, admit_all)
 
 
 @router.post("/v1/agents/{agent}/messages", status_code=204)
@@ -193,28 +201,3 @@ async def answer_question(
 
 def _cursor_of(question: Question) -> str:
     return f"{question.asked_unix_ms:015} {question.agent} {question.id}"
-
-
-class _Output:
-    """The output of a run for one reader. It keeps the reader's place between its time slices on a node."""
-
-    def __init__(self, run: RunHandle[Any], after: str, auth: Auth) -> None:
-        self._run, self._after, self._auth = run, number_in(after, "after"), auth
-
-    async def follow(self, slicer: TimeSlicer, put: Put) -> None:
-        if not (await self._run.status()).has_ended:  # Otherwise the first frame waits, since the output may be gone.
-            await put(frame(self._after))
-        await slicer.run(partial(self._read, put))
-
-    async def _read(self, put: Put) -> None:
-        async with aclosing(self._run.output(after=self._after)) as events:
-            async for event in events:
-                record: json_records.Record = {
-                    "seq": event.seq,
-                    "value": event.value,
-                    "step": event.step,
-                    "attempt": event.attempt,
-                }
-                data = encoded(self._auth.redacted("output", record))
-                await put(frame(END if event.kind == "end" else event.seq, event.kind, data))
-                self._after = event.seq

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from tallystick._client import Client
 from tallystick._model.json import JSON, check_text
@@ -15,9 +16,21 @@ from tallystick.http.time_slices import TimeSlicer
 from tallystick.http.watches import Watches
 from tallystick.runs.questions import Question, Questions
 from tallystick.v1 import workflow_pb2
+from tallystick.workflows.arguments import Input
+from tallystick.workflows.decorator import stored_call
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, run_info
+
+OnProgress: TypeAlias = Callable[[workflow_pb2.RunInfo, int], Awaitable[None]]
+"""Gets a run, and the seq up to which its output has been yielded."""
+
+
+class _FollowedRun(RunHandle[Any]):
+    on_progress: OnProgress
+
+    async def _has_yielded(self, run: workflow_pb2.RunInfo, seq: int, /) -> None:
+        await self.on_progress(run, seq)
 
 
 class OpenRun(NamedTuple):
@@ -43,11 +56,31 @@ class Store:
         calls = calls_of(client)
         self._questions = Questions(calls, client.namespace, client.agent)
         self._workflows = WorkflowStore(calls, client.namespace, calls.actor, has_secrets=False)
+        self._starts = WorkflowStore(calls, client.namespace, calls.actor)
         self.watches = Watches(calls, client.namespace)
 
     def run_to_read(self, agent: str, run_id: str) -> RunHandle[Any]:
         """Return a run whose values keep their references, since the host's secrets must not reach its callers."""
         return RunHandle(self._workflows, self.client.agent(agent).name, run_id)
+
+    def followed_run(self, agent: str, run_id: str, on_progress: OnProgress) -> RunHandle[Any]:
+        """Return such a run, whose `output` also reports each change of its status."""
+        run = _FollowedRun(self._workflows, agent, run_id)
+        run.on_progress = on_progress
+        return run
+
+    async def start(
+        self, request: workflow_pb2.StartRunRequest, args: Iterable[JSON], kwargs: Mapping[str, JSON], *, is_large: bool
+    ) -> str:
+        """Store a run and return its id. Converting large arguments takes seconds, so a thread does that."""
+
+        def convert() -> tuple[bytes, bytes]:
+            named = {name: Input(value) for name, value in kwargs.items()}
+            return self._starts.texts_of(stored_call(request.workflow, [Input(each) for each in args], named)[1])
+
+        request.id = request.id or self._starts.calls.runtime.new_key()[-20:]
+        texts = await asyncio.to_thread(convert) if is_large else convert()
+        return (await self._starts.start_with_texts(request, *texts)).run.id
 
     async def run(self, agent: str, run_id: str) -> workflow_pb2.RunInfo:
         """Read a run without its arguments and result."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from functools import partial
 
 from tallystick._model import convert, json_records
@@ -45,6 +45,19 @@ class Watches:
                 while (item := await subscription.next()) is not None:
                     if cursor.moves_to(item[0]):
                         await put(item[1])
+
+    async def notify(self, prefix: str, changed: asyncio.Event) -> None:
+        """Set `changed` as soon as no event of the agents with a prefix can be missed, and then at each event."""
+
+        async def put(data: bytes) -> None:
+            if b"\ndata: " in data:  # The other frames only move the cursor.
+                changed.set()
+
+        while True:
+            revision = await current_revision(self._calls, self._namespace)
+            changed.set()
+            with suppress(Compacted):
+                await self.follow("", prefix, revision, put)
 
     async def _catch_up(self, request: state_pb2.WatchRequest, cursor: Cursor, until: Revision, put: Put) -> None:
         """Put the events up to a revision. The node also checks the cursor and the right to read them."""

@@ -94,7 +94,8 @@ class LargeResults:
                 metadata={"limit": str(RESULT_BYTES)},
             )
         ref = await self._payloads.put(text, timeout_s=timeout_s)
-        return encode({_RESULT: ref, _NAMES: list(find_payloads(decode(text)))})
+        names = list(find_payloads(decode(text))) if PAYLOAD.encode() in text else []
+        return encode({_RESULT: ref, _NAMES: names})
 
     async def load(self, text: bytes, timeout_s: float | None) -> bytes:
         """Return the complete result, as JSON text, for the text in the log.

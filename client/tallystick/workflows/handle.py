@@ -238,6 +238,7 @@ class RunHandle(Generic[ResultT]):
                         yield OutputEvent(event.seq, "value", value, step, event.attempt)
                     elif event.kind == workflow_pb2.OUTPUT_KIND_RESET:
                         yield OutputEvent(event.seq, "reset", None, step, event.attempt)
+                await self._has_yielded(run, request.after_seq if response.output else run.outputs)
                 if response.is_last:
                     yield OutputEvent(run.outputs, "end", STATUSES[run.status].value)
                     return
@@ -255,6 +256,9 @@ class RunHandle(Generic[ResultT]):
     async def _ends_wait(self, _run: workflow_pb2.RunInfo) -> bool:
         """Return whether `result` is to stop waiting for a run that has not ended."""
         return False
+
+    async def _has_yielded(self, _run: workflow_pb2.RunInfo, _seq: int, /) -> None:
+        """Take note that `output` has yielded all events up to a seq. It is also called when the status changes."""
 
     async def _waited(self, timeout_s: float | None) -> JSON:
         looking = asyncio.create_task(self._warn_if_unserved())

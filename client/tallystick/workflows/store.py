@@ -136,12 +136,21 @@ class WorkflowStore:
         request = workflow_pb2.RunRequest(agent=self.ref(agent), id=run_id, is_brief=is_brief)
         return await self.read(lambda stub: stub.GetRun, request)
 
+    def texts_of(self, arguments: Arguments) -> tuple[bytes, bytes]:
+        """Return the JSON text that identifies a run, and that with its details if it has any."""
+        stored = arguments.to_store()
+        return self.values.text(arguments.identity), self.values.text(stored) if arguments.details else b""
+
     async def start(self, request: workflow_pb2.StartRunRequest, arguments: Arguments) -> workflow_pb2.RunResponse:
+        return await self.start_with_texts(request, *self.texts_of(arguments))
+
+    async def start_with_texts(
+        self, request: workflow_pb2.StartRunRequest, text: bytes, detailed: bytes
+    ) -> workflow_pb2.RunResponse:
         what = f"the JSON of the arguments of workflow {request.workflow}"
-        stored, text = arguments.to_store(), self.values.text(arguments.identity)
         request.arguments, request.actor = await self.values.store_text(text, None, what), self.actor
-        if arguments.details:
-            request.detailed_arguments = await self.values.store(stored, None, what)
+        if detailed:
+            request.detailed_arguments = await self.values.store_text(detailed, None, what)
         # The nodes compare the stored text of the arguments, which clients escape in different ways, or not at all.
         if request.continues and may_have_references(text) and (plain := dumps(as_written(text))) != text:
             request.arguments = await self._continued_arguments(request, plain) or request.arguments

@@ -18,7 +18,7 @@ from tallystick.http.auth import ForwardedTokenAuth
 from tests.cluster.harness.access import AccessCluster, grant, make_certs
 from tests.cluster.harness.tokens import entries, new_token
 from tests.cluster.http.routes import NEEDS, NOTE
-from tests.support.http_api import HttpCommand, events, http_client, refusal, served
+from tests.support.http_api import HttpCommand, events, greet, http_client, refusal, served
 from tests.wait import until
 
 
@@ -195,6 +195,12 @@ async def test_forwarded_tokens_have_the_rights_that_the_nodes_give_them(tmp_pat
                 nobodys.cookies = (await anns.post("/v1/session")).cookies
                 assert refusal(await nobodys.get("/v1/events?agent=bob/1")) == (403, "DENIED")
                 assert refusal(await nobodys.post("/v1/agents/ann%2F1/log", json=NOTE)) == (401, "UNAUTHENTICATED")
+                async with tallystick.connect(endpoint, tls=TLS(ca=ca), token=bob.text, timeout_s=60) as worker:
+                    await worker.agent("bob/2").start(greet, "", ask=True, id="1")
+                    async with events(bobs, "/v1/agents/bob%2F2/runs/1/output", include="questions") as stream:
+                        assert (await stream.take(1))[0]["items"] == []
+                        async with worker.worker(greet, prefix="bob/"):
+                            assert (await stream.take(1))[0]["items"][0]["value"] == "Greet ?"
                 async with events(anns, "/v1/events") as stream:
                     assert refusal(await anns.post("/v1/agents/bob%2F1/log", json=NOTE)) == (403, "DENIED")
                     await bobs.post("/v1/agents/bob%2F1/log", json=NOTE)

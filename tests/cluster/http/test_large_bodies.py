@@ -1,8 +1,11 @@
 """A large request that the nodes would refuse is refused before it is parsed, and no other one is."""
 
+import threading
+
 import pytest
 
 from tallystick.http import limits
+from tallystick.workflows.store import WorkflowStore
 from tallystick_node.core import limits as node_limits
 from tests.support.http_api import refusal
 
@@ -25,6 +28,18 @@ LARGE, NAME = (413, "TOO_LARGE"), (400, "INVALID_NAME")
 )
 async def test_sizes_and_names_are_checked_first(http, path, members, expected):
     assert refusal(await http.post(f"agents/{path}", content=f"{{{members}: {MANY}}}", headers=JSON)) == expected
+
+
+async def test_large_arguments_are_not_converted_on_the_event_loop(http, monkeypatch):
+    def noting(*arguments, convert=WorkflowStore.texts_of):
+        threads.append(threading.current_thread())
+        return convert(*arguments)
+
+    threads, args = [], [list(range(20_000))]
+    monkeypatch.setattr(WorkflowStore, "texts_of", noting)
+    await http.post("agents/a/runs", json={"workflow": "w", "id": "1", "args": args})
+    assert (await http.get("agents/a/runs/1")).json()["arguments"]["args"] == args
+    assert threads and threading.current_thread() not in threads
 
 
 async def test_what_the_nodes_accept_still_passes(http):

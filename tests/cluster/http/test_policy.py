@@ -191,6 +191,37 @@ async def test_she_answers_only_her_own_questions_and_never_those_of_tallystick(
         assert answer.status_code == (204 if question.id in hers else 403)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{"answer": lambda request, question: True}])
+async def test_her_stream_has_neither_an_error_nor_a_question_of_tallystick(http, client):
+    await say(http, "1", "pay")
+    await say(http, "2", "pay")
+    async with events(http, f"{CHAT}/runs/2/output", include=["status", "questions"]) as stream, client.worker(turn):
+        (question,) = await asked(client, 1)
+        async with events(http, f"{CHAT}/runs/2/output", include="questions") as later:
+            assert await later.take(1) == [{"event": "questions", "items": []}]
+        await client.answer(question.id, value=False)
+        *heard, _end = await stream.take()
+    assert [each for each in heard if each.keys() != {"event", "status"}] == [
+        {"event": "questions", "items": []},
+        {"event": "failure", "error": None},
+    ]
+
+
+@pytest.mark.parametrize(("options", "status"), [({}, 413), ({"max_body_bytes": 400_000}, 202)])
+async def test_her_requests_have_a_limit_of_their_own(http, status):
+    assert (await say(http, "1", "x" * 300_000)).status_code == status
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{"max_open_runs": 2}])
+async def test_a_second_server_exceeds_her_limit_by_at_most_one_run(http, client, options):
+    policy = Policy(user=lambda _: "ann", agents="chat/{user}/", start={turn: ["text"]}, **options)
+    async with served(create_app(client, allow=policy)) as url, http_client(f"{url}/v1/") as other:
+        await asyncio.gather(*(say(each, str(number)) for number, each in enumerate([http, other] * 6)))
+    assert len(await statuses(client)) in (2, 3)
+
+
 @tallystick.workflow(name="policy_held", strict=True)
 async def diverging(agent):
     await agent.append(ops.set("/epoch", agent.epoch))  # Each execution has another one.
