@@ -92,12 +92,16 @@ CALLED_HERE: Final = {
 }
 """Methods that call what the caller hands in, on the caller's own thread, and the parameters that those are."""
 BY_HAND: Final = {
+    ("Agent", "first"): ("sync_first", "tallystick._blocking.run"),
     ("Agent", "run"): ("run_sync", "tallystick._blocking.run"),
     ("Client", "check_runs"): ("sync_check", "tallystick._blocking.run"),
     ("Client", "worker"): ("sync_worker", "tallystick._blocking.run"),
 }
 """Methods whose twin is a function, with its module: it gets the twin, the portal and the inner object first."""
-PLAIN: Final = {("Agent", "run"): ("Awaitable[ResultT]", "ResultT")}
+PLAIN: Final = {
+    ("Agent", "run"): ("Awaitable[ResultT]", "ResultT"),
+    ("Agent", "first"): ("Coroutine[Any, Any, Any]", "Callable[[], Any]"),
+}
 """What a signature says of functions that are coroutine functions for the asyncio client alone, and in the twin."""
 OWNER: Final = "Client"
 """The class that owns the thread: closing it ends the thread."""

@@ -7,6 +7,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from tallystick._blocking.portal import unwrapped
+from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid, Unavailable, Undecided
 from tallystick.runs.step_function import check_not_generator, is_async
 from tallystick.workflows.decorator import Workflow
@@ -59,6 +61,31 @@ def run_sync(
         raise
     portal.run(block.__aexit__(None, None, None))
     return cast("ResultT", call.result)
+
+
+def sync_first(_agent: Any, portal: Portal, inner: Agent, key: str, /, **waits: Callable[[], Any]) -> tuple[str, Any]:
+    """Let the async forms of blocking waits race, since a thread that loses couldn't be cancelled."""
+    starts = {name: _async_wait(portal, each) for name, each in waits.items()}
+
+    async def race() -> tuple[str, Any]:
+        caller_thread.set(None)  # The waits are tasks, whose outcomes are ordered.
+        return await inner.first(key, **{name: start() for name, start in starts.items()})
+
+    return portal.run(race())
+
+
+def _async_wait(portal: Portal, wait: Any) -> Callable[..., Any]:
+    if isinstance(wait, partial):
+        return partial(_async_wait(portal, wait.func), *wait.args, **wait.keywords)
+    with suppress(AttributeError):
+        own, inner = unwrapped(wait.__self__)
+        if own is portal and wait.__name__ in ("ask", "receive", "result", "sleep"):
+            return cast("Callable[..., Any]", getattr(inner, wait.__name__))
+    raise Invalid(
+        "in the blocking client, agent.first takes the waits ask, receive, sleep and result, which you haven't called: "
+        "agent.first(reply=agent.receive, reminder=functools.partial(agent.sleep, 60)). A thread can't be cancelled, "
+        "so start other work as a child run and pass its `result`"
+    )
 
 
 def sync_worker(client: Any, portal: Portal, inner: Client, /, *workflows: Workflow[Any], **options: Any) -> Worker:

@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from tallystick.runs.pitfalls import warn_once
@@ -22,7 +24,9 @@ _LONGEST_S: Final = 60.0
 
 _CHANGED_S: Final = 1.0
 """A stored call counts as removed from the code if no contestant is on its way to it after this long."""
-_LOOK_AGAIN_S: Final = 0.01
+
+_TURN_S: Final = 10.0
+"""A wait that is over lets an earlier one go first for at most this long. Another task may have taken its message."""
 
 _CONTESTANTS: Final[ContextVar[tuple[Contestant, ...]]] = ContextVar("tallystick_contestants", default=())
 
@@ -37,24 +41,47 @@ class MadeCall(NamedTuple):
     is_open: bool = True
 
 
-class Received(NamedTuple):
-    """A message that a contestant has got. `put_back` leaves it for the next `receive`."""
+@dataclass(slots=True)
+class Received:
+    """A message that a contestant has got. `put_back` leaves it for the next `receive`, and is None once it has."""
 
     message: object
-    put_back: Callable[[], None]
+    put_back: Callable[[], None] | None
+    has_had_effect: bool = False
 
 
 def record_received(scope: Scope, received: Received | None) -> None:
     """Record that the calling code has got a message, or with None that it has none to work on."""
     for each in contestants_in(scope):
-        if received is None or not each.is_stopped:
+        if not each.is_stopped:
             each.received = received
+
+
+def record_effect(scope: Scope) -> None:
+    """Record that the calling code makes an effect, perhaps inside a step, so its message must not be handled again."""
+    for each in _CONTESTANTS.get():
+        if each.received and each.scope in scope.chain and not each.is_stopped:
+            each.received.has_had_effect = True
+
+
+async def take_turn(own: Sequence[Contestant], key: str, ended: Callable[[], Awaitable[float]]) -> None:
+    """Let the waits of a race that are already over return in the order of their stored times.
+
+    Args:
+        ended: returns the cluster time at which this wait was over, or infinity if it isn't.
+    """
+    for each in own:
+        each.set_turn(key, 0)
+    unix_ms = await ended()
+    for each in own:
+        each.set_turn(key, unix_ms)
+    for each in own if unix_ms < math.inf else ():
+        await each.after_earlier_waits(unix_ms)
 
 
 def contestants_in(scope: Scope) -> tuple[Contestant, ...]:
     """Return the contestants that the calling code belongs to in this scope, from the innermost race outwards."""
-    found = _CONTESTANTS.get()
-    return found if found and found[0].scope is scope else ()
+    return tuple(each for each in _CONTESTANTS.get() if each.scope is scope)
 
 
 class Contestant:
@@ -64,12 +91,14 @@ class Contestant:
         rivals: the contestants of its race, to which it adds itself.
         to_replay: if the race is open, the calls that were stored since it began, the newest first. All share it.
         earlier: its `calls` as they were stored with the winner; None if the race is open.
+        is_continued: an earlier execution has begun the race and left it open.
 
     Attributes:
         calls: by their keys.
         is_past_replay: set when it has ended, or makes a call that has no stored outcome.
         waiting_calls: the number of its calls that wait for the rivals to catch up.
         received: its last message, until it asks for the next one.
+        turns: by their keys, the cluster times at which its waits were over; 0 while that isn't known.
     """
 
     def __init__(
@@ -81,6 +110,7 @@ class Contestant:
         earlier: dict[str, list[Any]] | None,
         *,
         has_lost: bool,
+        is_continued: bool,
     ) -> None:
         self.scope: Final = scope
         self.calls: Final[dict[str, MadeCall]] = {}
@@ -94,9 +124,12 @@ class Contestant:
         self._counts: dict[str, deque[int]] = defaultdict(deque)
         for call in sorted(self._earlier.values()):
             self._counts[call.digest].append(call.number)
+        self.turns: Final[dict[str, float]] = {}
+        self.turns_changed: Final[asyncio.Event] = rivals[0].turns_changed if rivals else asyncio.Event()
+        self._has_met_rivals = not is_continued
         self._news, self._released = asyncio.Event(), asyncio.Event()
         context = copy_context()
-        context.run(_CONTESTANTS.set, (self, *contestants_in(scope)))
+        context.run(_CONTESTANTS.set, (self, *_CONTESTANTS.get()))
         self.task: Final = asyncio.create_task(coroutine, context=context)
         self.task.add_done_callback(lambda _: self._goes_no_further())
         rivals.append(self)
@@ -147,21 +180,48 @@ class Contestant:
         calls, waited_s, stuck_s = self._to_replay, 0.0, 0.0
         self.waiting_calls += 1
         try:
-            while calls and calls[-1].seq < seq:
-                if calls[-1].id in self.scope.asked or stuck_s >= _CHANGED_S or waited_s >= _LONGEST_S:
+            while calls and (due := calls[-1]).seq < seq:
+                if due.id in self.scope.asked or stuck_s > _CHANGED_S or waited_s >= _LONGEST_S:
                     calls.pop()
                     continue
-                left = len(calls)
-                await asyncio.sleep(_LOOK_AGAIN_S)
+                await self.scope.run.replay.stored.until_asked(due, _CHANGED_S)
                 is_stuck = all(each.waiting_calls or each.is_past_replay.is_set() for each in self._rivals)
-                waited_s = waited_s + _LOOK_AGAIN_S if left == len(calls) else 0.0
-                stuck_s = min(waited_s, stuck_s + _LOOK_AGAIN_S) if is_stuck else 0.0
+                waited_s = 0.0 if due.id in self.scope.asked else waited_s + _CHANGED_S
+                stuck_s = min(waited_s, stuck_s + _CHANGED_S) if is_stuck else 0.0
         finally:
             self.waiting_calls -= 1
         await self.scope.order.wait(seq)
 
+    def set_turn(self, key: str, unix_ms: float) -> None:
+        """Record when a wait was over. With infinity, it holds back no rival."""
+        self.turns[key] = unix_ms
+        if unix_ms == math.inf:
+            del self.turns[key]
+        self.turns_changed.set()
+
+    async def after_earlier_waits(self, unix_ms: float) -> None:
+        """Wait until the rivals are back at their waits, and have got the outcomes that were there before a time."""
+        rivals = [each for each in self._rivals if each is not self]
+        if not self._has_met_rivals:
+            await self._let_rivals_catch_up(math.inf)
+            with suppress(TimeoutError):  # A rival may make no calls at all.
+                async with asyncio.timeout(_CHANGED_S):
+                    for each in rivals:
+                        await each.is_past_replay.wait()
+            self._has_met_rivals = True
+        with suppress(TimeoutError):
+            while True:
+                self.turns_changed.clear()
+                await self.scope.order.wait(math.inf)  # A rival that has got its outcome ends, or waits again.
+                if any(turn < unix_ms for each in rivals for turn in each.turns.values()):
+                    async with asyncio.timeout(_TURN_S):
+                        await self.turns_changed.wait()
+                elif not self.turns_changed.is_set():
+                    return
+
     def call_ends(self, key: str) -> None:
         """Record that the code gets the outcome of a call."""
+        self.set_turn(key, math.inf)
         if key in self.calls:
             self.calls[key] = self.calls[key]._replace(is_open=False)
             self._reach(key)
@@ -174,13 +234,19 @@ class Contestant:
             self.is_stopped = True
             self.task.cancel()
 
-    def put_back_result(self) -> None:
-        """Put back a message that it has only received and returned, since nobody will get its result."""
-        task, received = self.task, self.received
-        has_returned = task.done() and not task.cancelled() and task.exception() is None
-        if received and has_returned and len(self.calls) == 1 and task.result() is received.message:
+    def put_back_message(self, *, had_effect: bool) -> None:
+        """Leave the message that it was working on for the next `receive`, unless that could repeat an effect."""
+        if (received := self.received) is None or received.put_back is None:
+            return
+        if had_effect or received.has_had_effect:
+            warn_once(
+                "a loser of agent.first was cancelled after it had received a message and begun an effect for "
+                "it. No later receive gets that message, since the effect could happen twice. Let only agent.receive() "
+                "take part in the race, and handle the message afterwards"
+            )
+        else:
             received.put_back()
-            record_received(self.scope, None)
+        received.put_back = None
 
     async def stop_as_before(self, winner: Contestant) -> None:
         """Cancel a replayed loser once it is where it was. The winner comes first, since it may need the loser."""

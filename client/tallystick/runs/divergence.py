@@ -7,17 +7,22 @@ also be an added or reordered call, so by default the call is made after a warni
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.equal_calls import SKIPPABLE, Origin, Origins
-from tallystick.runs.identity import IDENTIFIED
+from tallystick.causality.read_tracker import caller_thread
+from tallystick.runs.equal_calls import Origin, Origins
+from tallystick.runs.identity import ONCE, STEP, call_digest, call_parts, function_in, stored_label
 from tallystick.runs.log import RunLog, returning
 from tallystick.runs.notes import DIVERGED, KEPT, Notes
-from tallystick.runs.scope import Caller
+from tallystick.runs.scope import Caller, Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
+from tallystick.runs.threads import POOL_TASK
 
 if TYPE_CHECKING:
     from tallystick.runs.replay import Call
@@ -28,7 +33,11 @@ OTHERS_S: Final = 1.0
 BUSY_OTHERS_S: Final = 30.0
 """The same while one of a workflow's tasks is known to be at work."""
 
-_LOOK_AGAIN_S: Final = 0.02
+CANDIDATES: Final = 100
+"""Maximum number of stored calls among which a person can choose for a held run. They are the oldest ones."""
+
+_LEAST_S: Final = 0.02
+"""The other tasks get at least this long, since they may have been started together with the new effect."""
 
 logger = logging.getLogger(__name__)
 
@@ -60,26 +69,46 @@ class Divergence:
         self._agent, self._stored, self._notes, self._log = agent, stored, notes, log
         self._origins = origins
         self._may_have_happened: dict[StoredCall, bool] = {}
+        self._seen_seqs: WeakKeyDictionary[object, int] = WeakKeyDictionary()
+        self._alike: dict[tuple[str, str, int], deque[StoredCall]] = {}
+        self._searching = asyncio.Lock()
+        self._noted: set[str] | None = None
 
-    def asked_for(self, stored: StoredCall) -> None:
-        """Record that the code asks for a stored call. If it was taken for replaced, it counts again."""
+    def call_is_identified(self, call: Call) -> None:
+        """Record how far a task has come. A stored call that was taken for replaced counts again if asked for."""
+        task = POOL_TASK.get() or caller_thread.get() or asyncio.current_task()
+        call.after_seq = self._seen_seqs.get(task, 0)
+        if (stored := self._stored.by_name.get(call.name)) is None:
+            return
+        if stored.step and stored.step.is_completed:
+            self._seen_seqs[task] = max(call.after_seq, stored.step.ended_seq)
         self.asked_s = asyncio.get_running_loop().time()
+        self._stored.was_asked(stored)
         if (note := self._notes.get(DIVERGED, stored.id)) is not None:
             self._notes.withdraw([note])
 
     async def check(self, call: Call) -> bool:
         """Warn, or hold the run, if a new effect passes over a stored one. Return False if there was no such one."""
-        if not await self.passed_over(call):
+        if not (passed := await self.passed_over(call)):
             return False
-        if any(note.value["new"] == call.name for note in self._notes.of_kind(DIVERGED)):
+        if self._noted is None:
+            self._noted = {note.value["new"] for note in self._notes.of_kind(DIVERGED)}
+        if call.name in self._noted:
             return False  # An earlier execution got this far.
         self.checked.add(call)
         try:
-            if passed := await self._after_other_tasks(call):
+            if passed := await self._after_other_tasks(call, passed):
                 await self._diverge(call, passed)
+                self._noted.add(call.name)
         finally:
             self.checked.remove(call)
         return True
+
+    def warn_of_postponed(self, scope: Scope) -> None:
+        """At the end of a plain run's execution, warn about the stored calls that its pools never asked for."""
+        for note in self._notes.of_kind(DIVERGED):
+            if any(map(scope.asked.isdisjoint, note.value.get("unless_asked", ()))):
+                logger.warning("%s", note.value["warning"])
 
     def is_open(self, stored: StoredCall, call: Call | None = None) -> bool:
         """Return False for a stored call that nobody need ask for: it was replaced, or `done()` may have skipped it."""
@@ -89,8 +118,21 @@ class Divergence:
         if call is None:
             return False
         origin, callers = stored.origin, (*call.caller.scope.after_done, call.caller)
+        if self._was_moved(stored, callers[0]):
+            return True
         own = not (origin.made_for or origin.within) or self._is_due(origin, stored, call.caller)
         return own and any(self._is_due(origin.outermost, stored, each) for each in callers)
+
+    def _was_moved(self, stored: StoredCall, caller: Caller) -> bool:
+        """Return whether a call that followed `done()` now comes before that question, or after another loop."""
+        origin, loops = stored.origin.outermost, self._origins.loops
+        if not (origin.site and origin.made_for) or (stored.origin.outer and origin is stored.origin):
+            return False
+        is_edited = bool(caller.site) and not (origin.is_in_same_code(caller.site) or origin.is_elsewhere(caller.site))
+        if origin.made_for not in loops:
+            return not caller.asked or (is_edited and caller.is_done)
+        is_other_loop = loops[origin.made_for] != loops.get(caller.asked)
+        return is_edited and is_other_loop and self._origins.is_past_item(origin, stored.seq)
 
     def _is_due(self, origin: Origin, stored: StoredCall, caller: Caller) -> bool:
         return self._origins.is_still_due(origin, stored.seq, caller.wanted(frozenset()))
@@ -105,41 +147,69 @@ class Divergence:
 
     async def passed_over(self, call: Call) -> list[StoredCall]:
         """Return the stored calls that a new effect may be repeating, the oldest first."""
-        unasked = await self._stored.unasked(call.caller.scope, call.label)
-        alike = [each for each in unasked if self._is_alike(each, call)]
-        if call.step and call.step.step.name:
-            alike = await self._stored.made_once(call.caller.scope, call.label) + alike
-        alike = [each for each in alike if await self.may_have_happened(each)]
-        return [each for each in alike if self.is_open(each, call)]  # A parallel call may have replaced one meanwhile.
+        scope, kind = call.caller.scope, (call.label, call.cause, call.after_seq)
+        is_shared = not (scope.inside or call.caller.asked)  # The calls of a loop then need only one search.
+
+        def counts(stored: StoredCall) -> bool:
+            return (bool(scope.inside) or stored.is_unasked(scope)) and self.is_open(stored, call)
+
+        async with self._searching:
+            if not is_shared or (alike := self._alike.get(kind)) is None:
+                unasked = await self._stored.unasked(scope, call.label)
+                alike = await self._happened([each for each in unasked if self._is_alike(each, call)], call)
+                if is_shared:
+                    self._alike[kind] = alike
+            changed = await self._happened(await self._of_changed_step(call), call)
+        while alike and not counts(alike[0]):
+            alike.popleft()
+        return list(itertools.islice(filter(counts, itertools.chain(changed, alike)), CANDIDATES))
+
+    async def _happened(self, calls: list[StoredCall], call: Call) -> deque[StoredCall]:
+        return deque([each for each in calls if self.is_open(each, call) and await self.may_have_happened(each)])
+
+    async def _of_changed_step(self, call: Call) -> list[StoredCall]:
+        """Return the calls that a step made with `once_per`, and the effects of steps that no longer exist."""
+        if call.step is None:
+            return []
+        scope, own = call.caller.scope, self._stored.with_label(call.label)
+        found = await self._stored.made_once(scope, call.step) if call.step.step.name else []
+        for label in self._stored.undefined_labels():
+            if own and own[0].seq <= self._stored.with_label(label)[0].seq:
+                continue  # The step had its name before that one was called.
+            if unasked := await self._stored.unasked(scope, label):
+                same = call_digest(label, scope.inside, call.step.identity)  # 0.3.0 didn't store what is an effect.
+                found += [each for each in unasked if each.origin.effect == STEP or call_parts(each.name)[1] == same]
+        return found
 
     def _is_alike(self, stored: StoredCall, call: Call) -> bool:
-        origin, scope = stored.origin, call.caller.scope
-        if origin.module in call.twins or not self.is_open(stored, call):
+        origin = stored.origin
+        if origin.module in call.twins:
             return False
-        if origin.effect.startswith(SKIPPABLE):
-            return not call.effect.startswith(IDENTIFIED)
         if not origin.effect:
-            return not (scope.inside and self._may_be_inner_call(stored, call))
-        if not (call.effect.startswith(IDENTIFIED) or origin.effect.startswith(IDENTIFIED)):
-            return origin.effect == call.effect
-        if origin.effect == call.effect:  # It wasn't found if the step around it has changed.
-            return origin.outer != Origin.of(call.cause).outer
-        return origin.effect.split(".")[:2] != call.effect.split(".")[:2]  # The option was added or changed.
+            # A task that has got a later result is past the place at which it could have made the stored call itself.
+            is_past = call.caller.scope.inside or stored.seq < call.after_seq
+            return not (is_past and self._may_be_inner_call(stored, call))
+        if call.identified_by and origin.identified_by == call.identified_by:
+            # It wasn't found if the step around it has changed.
+            return origin.identity == call.identity and origin.outer != Origin.of(call.cause).outer
+        return origin.effect == call.effect
 
     def _may_be_inner_call(self, stored: StoredCall, call: Call) -> bool:
-        is_known = stored.origin.effect or stored.origin.outer
+        is_known = stored.origin.effect or stored.origin.outer or stored.name.startswith(ONCE)
         return not is_known and self._stored.may_be_inside_asked_step(stored, call.caller.scope)
 
-    async def _after_other_tasks(self, call: Call) -> list[StoredCall]:
+    async def _after_other_tasks(self, call: Call, passed: list[StoredCall]) -> list[StoredCall]:
         now_s = asyncio.get_running_loop().time
+        left_s = self.asked_s + OTHERS_S - now_s()
         while True:
-            await asyncio.sleep(_LOOK_AGAIN_S)
-            quiet_s, passed = now_s() - self.asked_s, await self.passed_over(call)
+            await self._stored.until_asked(passed[-1], max(left_s, _LEAST_S))
+            passed, quiet_s = await self.passed_over(call), now_s() - self.asked_s
             if not passed or quiet_s >= BUSY_OTHERS_S or (quiet_s >= OTHERS_S and not self.is_busy()):
                 return passed
+            left_s = OTHERS_S - quiet_s % OTHERS_S
 
     async def _diverge(self, call: Call, passed: Sequence[StoredCall]) -> None:
-        problem = f"it calls {call.label} with other arguments than it did before, so that effect may happen twice"
+        problem = f"it calls {call.label}{_difference(call, passed[0])}, so that effect may happen twice"
         if self.first_new not in ("", call.label):
             problem += f". Its first new call was {self.first_new}"
         if all(self._may_be_inner_call(each, call) for each in passed):
@@ -149,16 +219,26 @@ class Divergence:
             )
         decision = await self.decide(call, passed, problem) if self.decide else None
         if decision is None:
-            warning = (
-                f"a run of agent {self._agent} goes another way in its replay: {problem}. Use a workflow with "
-                "strict=True to stop it before such a call, or say with identified_by which arguments identify a step"
-            )
-            logger.warning("%s", warning)
-            self._notes.add(DIVERGED, passed[0].id, {"new": call.name, "warning": warning})
+            self._warn(call, passed, problem)
         elif decision.keeps:
             await self._keep(call, decision.stored)
         else:
             self._notes.add(DIVERGED, decision.stored.id, {"new": call.name})
+
+    def _warn(self, call: Call, passed: Sequence[StoredCall], problem: str) -> None:
+        warning = (
+            f"a run of agent {self._agent} goes another way in its replay: {problem}. Use a workflow with "
+            "strict=True to stop it before such a call, or say with identified_by which arguments identify a step"
+        )
+        root, value = call.caller.scope.chain[0], {"new": call.name, "warning": warning}
+        # The tasks that queue behind this one in a pool can ask for their calls only after it.
+        has_queue = not root.run.workflow and 0 in list(root.run.threads.values())
+        if has_queue and len(passed) < CANDIDATES and all(each.is_unasked(root) for each in passed):
+            ids = [[each.id, *each.origin.outer_ids] for each in passed]
+            self._notes.add(DIVERGED, digest_of([call.name]), {**value, "unless_asked": ids})
+        else:
+            logger.warning("%s", warning)
+            self._notes.add(DIVERGED, passed[0].id, value)
 
     async def _keep(self, call: Call, stored: StoredCall) -> None:
         """Give a call the name, and so the result and the effect key, of a stored one."""
@@ -169,3 +249,15 @@ class Divergence:
             # Workers of 0.3.0 don't read the note.
             await self._log.step(call.name, returning(found.result), repeats=True, cause=call.cause, may_defer=True)
         call.name = stored.name
+
+
+def _difference(call: Call, stored: StoredCall) -> str:
+    if call.name.startswith(ONCE) or stored.name.startswith(ONCE):
+        return f", which has {'gained' if call.name.startswith(ONCE) else 'lost'} once_per since its stored call"
+    if (label := function_in(stored.name)) != stored_label(call.label):
+        return f", which may be the new name of its stored step {label}"
+    if stored.origin.identified_by != call.identified_by:
+        return ", whose identified_by has changed since its stored call"
+    if call.identified_by or call_parts(stored.name)[1] == call.digest:
+        return " at another place than it did before"
+    return " with other arguments than it did before"

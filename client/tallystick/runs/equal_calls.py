@@ -25,9 +25,6 @@ from tallystick.runs.log import RunLog
 ITEM_CHARS: Final = 10
 """`Origin.within` has this much of the digest of a step."""
 
-SKIPPABLE: Final = "skippable"
-"""Begins the effect of a call inside a step that follows a "no" of `done()`: `skippable/MADE_FOR/SITE/WITHIN`."""
-
 
 @dataclass(frozen=True, slots=True)
 class Origin:
@@ -40,7 +37,9 @@ class Origin:
         run_module: the same for the run's function.
         within: the steps of other functions for which `done()` had said no before, as `FUNCTION:STEP,...` in digests.
         outer: digests of the names of the steps that it was made in, with commas between them.
-        effect: as in `Call`.
+        effect, identified_by, identity: as in `Call`.
+        outer_done: for an effect inside a step that follows a "no" of `done()`, that step's `MADE_FOR/SITE/WITHIN`.
+        classes, run_classes: the classes in the arguments of the step and of a plain run; see `identity.classes_in`.
     """
 
     made_for: str = ""
@@ -50,6 +49,11 @@ class Origin:
     within: str = ""
     outer: str = ""
     effect: str = ""
+    identified_by: str = ""
+    identity: str = ""
+    outer_done: str = ""
+    classes: str = ""
+    run_classes: str = ""
 
     @property
     def outer_ids(self) -> list[str]:
@@ -58,13 +62,13 @@ class Origin:
     @property
     def is_skippable(self) -> bool:
         """Whether `done()` may make a later execution skip the call."""
-        return bool(self.made_for or self.within) or self.effect.startswith(SKIPPABLE)
+        return bool(self.made_for or self.within or self.outer_done)
 
     @property
     def outermost(self) -> Origin:
         """The origin itself, or that of the step around the call if that step has followed `done()`."""
-        _, *outer = self.effect.split("/")
-        return Origin(outer[0], outer[1], within=outer[2]) if outer else self
+        outer = self.outer_done.split("/")
+        return Origin(outer[0], outer[1], within=outer[2]) if self.outer_done else self
 
     @property
     def cause(self) -> str:
@@ -135,9 +139,14 @@ class Wanted:
 
 
 class Origins:
-    """The origins of the calls that a run has stored, by digest and count. They are read when they are needed."""
+    """The origins of the calls that a run has stored, by digest and count. They are read when they are needed.
+
+    Attributes:
+        loops: by their digests, the labels of the steps about which this execution has asked `done()`.
+    """
 
     def __init__(self, log: RunLog) -> None:
+        self.loops: Final[dict[str, str]] = {}
         self._log = log
         self._unread: dict[str, dict[int, int]] = defaultdict(dict)
         self._known: dict[str, dict[int, Origin]] = defaultdict(dict)
@@ -166,6 +175,10 @@ class Origins:
         steps = [origin.made_for[:ITEM_CHARS], *(each.partition(":")[2] for each in origin.within.split(","))]
         items = [each for each in steps if each and each not in within]
         return origin is not _COMPACTED and any(seq < self._done_seqs.get(each, math.inf) for each in items)
+
+    def is_past_item(self, origin: Origin, seq: int) -> bool:
+        """Return whether a stored call began after the step that it was made for had ended."""
+        return seq > self._done_seqs.get(origin.made_for[:ITEM_CHARS], math.inf)
 
     def is_still_due(self, origin: Origin, seq: float, wanted: Wanted) -> bool:
         """Return whether a stored call has followed `done()` for the same item as a new one, and wasn't skipped."""

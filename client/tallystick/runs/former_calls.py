@@ -1,7 +1,8 @@
 """Find a call that was stored before its step gained an optional parameter, an optional field or `identified_by`.
 
 Only a digest of the arguments is stored. So the parameters and fields that have their defaults are left out, the
-likeliest first, until the digest is that of a stored call. A match proves that the stored call lacked just these.
+likeliest first, until the digest is that of a stored call. A match proves that the stored call lacked just these,
+unless it had another class with the remaining fields. So the classes are stored too.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import asyncio
 import dataclasses
 import itertools
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -18,7 +19,7 @@ from tallystick._model.conversion import argument_json
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
 from tallystick.runs.equal_calls import Origins
-from tallystick.runs.identity import call_digest, call_name, call_parts
+from tallystick.runs.identity import call_digest, call_name, call_parts, class_mark
 from tallystick.runs.step_function import StepCall
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
@@ -30,6 +31,9 @@ FORMER_CALLS: Final = 4096
 
 FORMER_BYTES: Final = 32 * 1024 * 1024
 """Maximum size of the arguments of all those combinations together. Each single parameter and field is always tried."""
+
+FORMER_RUNS: Final = 32
+"""Maximum number of combinations of optional fields that a plain run leaves out to find an open run."""
 
 _Member: TypeAlias = tuple[type | None, str]
 """A class and the JSON name of its field, or None and a parameter."""
@@ -53,6 +57,7 @@ async def find_former(call: Call, run: str, stored: StoredCalls, origins: Origin
     await asyncio.sleep(0)  # A parallel call with just those arguments has the better right.
     wanted, unasked = call.caller.wanted(call.twins), await stored.unasked(scope, call.label)
     fitting = [each for each in unasked if call_parts(each.name)[1] in digests and wanted.fits(each.origin)]
+    fitting = [each for each in fitting if has_classes(each.origin.classes, digests[call_parts(each.name)[1]])]
     fitting.sort(key=lambda each: (each.origin.made_for != wanted.asked, each.seq))
     for digest in dict.fromkeys(call_parts(each.name)[1] for each in fitting):
         counts = {call_parts(each.name)[2]: each for each in fitting if call_parts(each.name)[1] == digest}
@@ -65,26 +70,45 @@ async def find_former(call: Call, run: str, stored: StoredCalls, origins: Origin
     return None
 
 
+def former_runs(values: object, arguments: JSON, identity: Callable[[JSON], str]) -> dict[str, set[str]]:
+    """Return the identities that a plain run had if a class has gained optional fields, each with those classes."""
+    defaults: _Defaults = defaultdict(list)
+    _add_fields(values, arguments, defaults)
+    most = min(FORMER_RUNS, 2 * len(defaults))  # Each costs a read. These are the single fields, and the last ones.
+    return {identity(arguments): classes for classes in _leaving_out(defaults, most) if classes}
+
+
+def has_classes(stored: str, changed: set[str]) -> bool:
+    """Return whether stored arguments had the classes whose fields were left out. 0.3.0 stored no classes."""
+    return not stored or changed <= set(stored.split(","))
+
+
 def _may_have_changed(call: StepCall) -> bool:
     return call.step.identified_by is not None or bool(_defaults(call, call.given))
 
 
-def _former_digests(call: StepCall, label: str, inside: str, stored: Collection[str]) -> set[str]:
-    """Return those of the stored digests that this call had in earlier code."""
-    found: set[str] = set()
+def _former_digests(call: StepCall, label: str, inside: str, stored: Collection[str]) -> dict[str, set[str]]:
+    """Return those of the stored digests that this call had in earlier code, each with the classes that changed."""
+    found: dict[str, set[str]] = {}
     for names in dict.fromkeys([call.step.identified_by, None]):
         arguments = call.step.as_json(call.arguments, names)  # a copy, which is changed below
         defaults = _defaults(call, arguments)
         most = max(1 + len(defaults), min(FORMER_CALLS, FORMER_BYTES // len(encode(arguments))))
-        for members in itertools.islice(_combinations(list(defaults)), most):
-            removed = [(each, key, each.pop(key)) for kind, key in members for each in defaults[kind, key]]
+        for classes in _leaving_out(defaults, most):
             if (digest := call_digest(label, inside, arguments)) in stored:
-                found.add(digest)
+                found.setdefault(digest, classes)
                 if len(found) == len(stored):
                     return found
-            for each, key, value in removed:
-                each[key] = value
     return found
+
+
+def _leaving_out(defaults: _Defaults, most: int) -> Iterator[set[str]]:
+    """Remove one combination after another from the JSON objects, and yield the marks of its classes meanwhile."""
+    for members in itertools.islice(_combinations(list(defaults)), most):
+        removed = [(each, key, each.pop(key)) for kind, key in members for each in defaults[kind, key]]
+        yield {class_mark(kind) for kind, _ in members if kind}
+        for each, key, value in removed:
+            each[key] = value
 
 
 def _combinations(members: list[_Member]) -> Iterator[tuple[_Member, ...]]:

@@ -12,10 +12,11 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import PurePath
 from typing import Final
 
@@ -32,8 +33,11 @@ ASK: Final = "ask"
 CHILD: Final = "run/"
 """What stands for FUNCTION, or begins it, in the names of notes, questions and child runs."""
 
-IDENTIFIED: Final = "by."
-"""The first part of `Call.effect` for a step with `identified_by`: `by.PARAMETERS.VALUES`, in digests."""
+STEP: Final = "step"
+"""`Call.effect` for a step, whose function alone knows what it acts on."""
+
+STEP_LABELS: Final[set[str]] = set()
+"""The stored labels of all steps that this process has defined."""
 
 FIRST_RUN: Final = 99_999_999
 """The number of the first run. Each later one has the number below."""
@@ -41,6 +45,8 @@ FIRST_RUN: Final = 99_999_999
 LABEL_CHARS: Final = 60
 """Maximum length of the name of a step, `step(name=...)`."""
 
+_CLASSES: Final = 12
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _NAME_CHARS: Final = 200
 _VALUE_CHARS: Final = 40
 _LABEL: Final = re.compile(rf"[A-Za-z0-9._/@-]{{1,{LABEL_CHARS}}}")
@@ -130,17 +136,46 @@ def check_label(name: str) -> None:
         )
 
 
-def run_arguments(function: Callable[..., object], args: tuple[object, ...], kwargs: Mapping[str, object]) -> JSON:
-    """Return the arguments of a run as JSON, those of a partial function included."""
+def run_values(function: Callable[..., object], args: tuple[object, ...], kwargs: Mapping[str, object]) -> object:
+    """Return the arguments of a run as one value, those of a partial function included."""
     given: list[object] = [*args]
     while isinstance(function, functools.partial):
         given = [*function.args, function.keywords, *given]
         function = function.func
+    return {"args": given, "kwargs": kwargs} if kwargs else given
+
+
+def run_arguments(function: Callable[..., object], args: tuple[object, ...], kwargs: Mapping[str, object]) -> JSON:
+    """Return the arguments of a run as JSON."""
     try:
-        return argument_json({"args": given, "kwargs": kwargs} if kwargs else given)
+        return argument_json(run_values(function, args, kwargs))
     except Invalid as error:
         text = f"an argument of the run: {error.message}. Connections belong into globals or closures"
         raise Invalid(text, reason=error.reason, metadata=error.metadata) from None
+
+
+def class_mark(kind: type) -> str:
+    """Return what stands for a class in `Origin.classes`."""
+    return digest_of(kind.__name__)[:6]
+
+
+def classes_in(values: Iterable[object]) -> str:
+    """Return the marks of the classes in arguments that become JSON objects, or "" if there are too many to store."""
+    kinds, seen, left = set[type](), dict[int, object](), list(values)
+    while left:
+        if (kind := type(value := left.pop())) in _SCALARS or id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if isinstance(value, list | tuple):
+            left += value
+        elif isinstance(value, Mapping):
+            kinds.add(dict)
+            left += value.values()
+        elif dataclasses.is_dataclass(kind) or hasattr(kind, "model_fields"):
+            kinds.add(kind)
+            names = getattr(kind, "model_fields", None) or getattr(kind, "__dataclass_fields__", ())
+            left += [getattr(value, name, None) for name in names]
+    return ",".join(sorted(map(class_mark, kinds))) if len(kinds) <= _CLASSES else ""
 
 
 def run_identity(function: Callable[..., object], arguments: JSON, name: str | None = None) -> str:

@@ -9,6 +9,7 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -23,10 +24,14 @@ from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.child_runs import ChildCall
 from tallystick.runs.equal_calls import Origins
+from tallystick.runs.former_calls import former_runs, has_classes
 from tallystick.runs.identity import (
+    FIRST_RUN,
     NOTE,
+    ONCE,
     call_name,
     call_parts,
+    classes_in,
     ended_name,
     former_name,
     function_name,
@@ -35,6 +40,8 @@ from tallystick.runs.identity import (
     next_run,
     run_arguments,
     run_identity,
+    run_name,
+    run_values,
     twin_modules,
     without_partial,
 )
@@ -141,13 +148,29 @@ class Runs:
             return
         lease.prefix = identity
         async with nullcontext() if child is None else child.making(), self._holding(lease) as gate:
-            found = await self._find(function, arguments, lease)
+            found, values = await self._find(function, arguments, lease), run_values(function, args, kwargs)
+            has_log = lease.start is None or lease.start.seq > 0
+            if has_log and not found.earlier and found.name == run_name(identity, FIRST_RUN):
+                found = (
+                    await self._find_former(former_runs(values, arguments, partial(run_identity, function))) or found
+                )
             if not resume:
                 await self._end(found.name, self._log(found), may_have_questions=_has_questions(lease))
                 found = _Found(next_run(identity_of(found.name), ended_name(found.name)))
             name, log = found.name, self._log(found)
             guard, module = self._agent.steps.results.guard, module_name(function)
-            replay = Replay(self._agent.name, name, log, gate, self._environment.rng, guard, module=module)
+            replay = Replay(
+                self._agent.name,
+                name,
+                log,
+                gate,
+                self._environment.rng,
+                guard,
+                module=module,
+                classes=classes_in([values]),
+            )
+            if has_log and resume:
+                replay.stored.once_steps = partial(_once_steps, log, lease.start.steps if lease.start else ())
             asking = Asking(self._key, replay, self._environment.unix_ms, lambda _, *asked: self._questions.ask(*asked))
             run = Run(self._key, replay, asking, submit)
             run.given_agent, run.effect_seed = self._agent, self._writer.fence.effect_seed
@@ -160,6 +183,7 @@ class Runs:
                         yield call
                     finally:
                         run.has_ended, self._scope = True, None
+                        replay.divergence.warn_of_postponed(scope)
             except GiveUp as given_up:
                 if child is not None:
                     await child.ended(given_up.error)
@@ -270,6 +294,18 @@ class Runs:
                 return await newest(full_name)
         return found
 
+    async def _find_former(self, identities: Mapping[str, set[str]]) -> _Found | None:
+        """Return the open run that was begun before a class among its arguments gained optional fields, or None."""
+        log = AgentLog(self._agent, self._writer)
+        listed = await asyncio.gather(*(log.earlier(each.removesuffix(":")) for each in identities))
+        for (identity, classes), steps in zip(identities.items(), listed, strict=True):
+            name = next_run(identity, min((step.name for step in steps if step.is_completed), default=""))
+            earlier = [step for step in steps if step.name.startswith(f"{name}:")]
+            begun_seq = min((step.begun_seq for step in earlier if not is_error(step.name)), default=0)
+            if begun_seq and has_classes((await Origins(log).at(begun_seq)).run_classes, classes):
+                return _Found(name, earlier)
+        return None
+
     async def _load(self, run: Run, function: Callable[..., object], found: _Found) -> None:
         """Load what a run has stored, and say that it is continued."""
         if earlier := found.earlier:
@@ -320,6 +356,12 @@ def _found_in(identity: str, steps: Sequence[lease_pb2.RunStep]) -> _Found:
         {step.name: step.result for step in calls if step.result},
         has_begun_end=any(step.name == ended_name(name) for step in steps),
     )
+
+
+async def _once_steps(log: AgentLog, of_lease: Sequence[lease_pb2.RunStep], name: str) -> list[EarlierStep]:
+    """Return the calls that a step has made with `once_per` since the last equal run ended."""
+    ended_seq = max((step.ended_seq for step in of_lease if step.name.endswith(ended_name(""))), default=0)
+    return [step for step in await log.earlier(ONCE + name) if step.begun_seq > ended_seq]
 
 
 def _has_questions(lease: RunLease) -> bool:

@@ -11,7 +11,7 @@ from tallystick._model.json import JSON
 from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
-from tallystick.runs.identity import IDENTIFIED
+from tallystick.runs.identity import STEP
 from tallystick.runs.log import returning
 from tallystick.runs.replay import Call, Invoke, Replay
 from tallystick.runs.retry import GiveUp
@@ -52,9 +52,10 @@ class OnceSteps:
             fields := pitfalls.differing(pitfalls.plain_fields(first_owner), pitfalls.plain_fields(call.owner))
         ):
             pitfalls.object_differs(f"the result of step {step.label}", fields)
-        # The run has calls with this label only if it made them before the step had `once_per`.
-        effect = f"{IDENTIFIED}once" if self._replay.stored.has_label(step.label) else ""
-        return Call(caller, step.label, digest_of([name, caller.scope.inside]), name, effect=effect)
+        described = Call(caller, step.label, digest_of([name, caller.scope.inside]), name)
+        if self._replay.stored.has_label(step.label):  # The run made those calls before the step had `once_per`.
+            described.effect = STEP
+        return described
 
     def make(self, call: Call, step_call: StepCall, invoke: Invoke) -> Awaitable[JSON]:
         """Make a call that has no outcome yet, and store its result."""

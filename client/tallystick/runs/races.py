@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Coroutine, Mapping
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
 
 from tallystick._model.digests import digest_of
-from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid
-from tallystick.runs.contestants import Contestant
+from tallystick.runs.contestants import Contestant, contestants_in
 from tallystick.runs.notes import WINNER
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
@@ -40,22 +39,20 @@ async def first(key: str, coroutines: _Coroutines) -> tuple[str, Any]:
             if isinstance(each, Coroutine):
                 each.close()
         raise
-    race = _Race(scope, race_key, coroutines, to_replay)
+    run.replay.has_races = True
+    race = _Race(scope, race_key, coroutines, to_replay, has_begun=begin in run.replay.stored.by_name)
     try:
         name, task = await race.run()
         await run.call(scope, f"{FIRST}.winner", race_key, lambda call: keep(call, name))
     except asyncio.CancelledError:
-        race.put_back_results()
+        race.put_back_messages()
         raise
+    finally:
+        race.set_outer_turns(math.inf)
     return name, task.result()
 
 
 def _checked_scope(key: object, coroutines: Mapping[str, object]) -> Scope:
-    if caller_thread.get() is not None:
-        raise Invalid(
-            "agent.first needs the async client, since a thread that loses can't be cancelled. To limit a wait, give "
-            "it a timeout_s. To let threads race, do that inside one step, which stores the winner's result"
-        )
     if not (isinstance(key, str) and coroutines and all(isinstance(each, Coroutine) for each in coroutines.values())):
         raise Invalid(
             "agent.first takes coroutines by name, as in agent.first(fast=ask_fast(), slow=ask_slow()). "
@@ -63,7 +60,7 @@ def _checked_scope(key: object, coroutines: Mapping[str, object]) -> Scope:
         )
     scope = CURRENT.get()
     if scope is None or scope.run.loop is not asyncio.get_running_loop():
-        raise Invalid("agent.first stores its winner with a run: call it in an async workflow, run or step")
+        raise Invalid("agent.first stores its winner with a run: call it in a workflow, run or step")
     scope.run.check_running()
     return scope
 
@@ -71,17 +68,23 @@ def _checked_scope(key: object, coroutines: Mapping[str, object]) -> Scope:
 class _Race:
     """One race in one execution. The note of its winner is stored before any call that follows, such as a cleanup."""
 
-    def __init__(self, scope: Scope, key: str, coroutines: _Coroutines, to_replay: list[StoredCall]) -> None:
+    def __init__(
+        self, scope: Scope, key: str, coroutines: _Coroutines, to_replay: list[StoredCall], *, has_begun: bool
+    ) -> None:
         self._notes, self._key = scope.run.replay.notes, key
         self._caller = cast("asyncio.Task[Any]", asyncio.current_task())
         self._cancels = self._caller.cancelling()
         note = self._notes.get(WINNER, key)
         self._winner: str | None = note.value["winner"] if note else None
+        self._had_effect: list[str] = note.value.get("had_effect", []) if note else []
+        self._outer = contestants_in(scope)
         rivals: list[Contestant] = []
         self._contestants: dict[str, Contestant] = {}
         for name, coroutine in coroutines.items():
             earlier, has_lost = note.value["calls"][name] if note else None, self._winner not in (None, name)
-            self._contestants[name] = each = Contestant(scope, coroutine, rivals, to_replay, earlier, has_lost=has_lost)
+            self._contestants[name] = each = Contestant(
+                scope, coroutine, rivals, to_replay, earlier, has_lost=has_lost, is_continued=has_begun and not note
+            )
             each.task.add_done_callback(partial(self._ended, name))
 
     async def run(self) -> tuple[str, asyncio.Task[Any]]:
@@ -103,17 +106,19 @@ class _Race:
                 logger.warning("a loser of agent.first has ended with %s, which is not raised", type(error).__name__)
         if self._winner is None:
             raise asyncio.CancelledError
-        if any(each.received for each in self._losers()):
-            warn_once(
-                "a loser of agent.first was cancelled after it had received a message, and no later receive gets that "
-                "message. Let only agent.receive() take part in the race, and handle the message afterwards"
-            )
+        self.put_back_messages(but=self._winner)
         return self._winner, self._contestants[self._winner].task
 
-    def put_back_results(self) -> None:
-        """Keep a message that has won from getting lost if the race itself is cancelled, as by an outer race."""
-        for each in self._contestants.values():
-            each.put_back_result()
+    def put_back_messages(self, but: str | None = None) -> None:
+        """Keep the messages of the losers from getting lost, or those of all if the race itself is cancelled."""
+        for name, each in self._contestants.items():
+            if name != but:
+                each.put_back_message(had_effect=name in self._had_effect)
+
+    def set_outer_turns(self, unix_ms: float) -> None:
+        """With 0, keep the later waits of outer races from overtaking the winner while it is being stored."""
+        for each in self._outer:
+            each.set_turn(self._key, unix_ms)
 
     def _losers(self) -> list[Contestant]:
         return [each for name, each in self._contestants.items() if name != self._winner]
@@ -129,7 +134,10 @@ class _Race:
             calls = {
                 name: {key: list(call) for key, call in each.calls.items()} for name, each in self._contestants.items()
             }
-            self._notes.add(WINNER, self._key, {"winner": name, "calls": calls})
+            # A replay doesn't see the effects inside steps.
+            busy = [name for name, each in self._contestants.items() if each.received and each.received.has_had_effect]
+            self._notes.add(WINNER, self._key, {"winner": name, "calls": calls, "had_effect": busy})
+            self.set_outer_turns(0)
             for each in self._losers():
                 each.stop()
 

@@ -35,11 +35,11 @@ from tallystick._model.log import Operation
 from tallystick.errors import TallystickError
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs import pitfalls
-from tallystick.runs.contestants import Contestant, MadeCall, contestants_in
+from tallystick.runs.contestants import Contestant, MadeCall, contestants_in, record_effect
 from tallystick.runs.divergence import Divergence
-from tallystick.runs.equal_calls import SKIPPABLE, Origin, Origins
+from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.former_calls import find_former
-from tallystick.runs.identity import ASK, call_name, call_parts, stored_label
+from tallystick.runs.identity import ASK, ONCE, call_name, call_parts, classes_in, stored_label
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
 from tallystick.runs.notes import FAILURE, KEPT, KEYED, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
@@ -56,8 +56,8 @@ if TYPE_CHECKING:
 Invoke: TypeAlias = "Callable[[StepCall, Scope, Mapping[str, object]], Awaitable[JSON]]"
 """Calls the function of a step with the parameters that the run fills, and returns the result as JSON."""
 
-_OUTER_STEPS: Final = 32
-"""The origin of a call names this many of the steps around it, from the outside in."""
+_OUTER_STEPS: Final = 24
+"""The origin of a call names this many of the steps around it, from the outside in. It must fit into 1 KiB."""
 
 logger = logging.getLogger(__name__)
 
@@ -73,6 +73,8 @@ class Call:
         module, twins: the module of its function, and others that have a function of the same stored name.
         step: the function and the arguments of a step without `once_per`.
         effect: "" if the call may be repeated with other arguments. Otherwise it stands for what the call acts on.
+        identified_by, identity: for an effect with that option, the digests of its parameters and of their values.
+        after_seq: where the newest of the stored results ended that its task has got before it.
         count: distinguishes it from equal calls.
         key: that of its notes. Each wait for one question has its own.
         found, failure: its stored step, and the note of its failure.
@@ -94,7 +96,10 @@ class Call:
     twins: frozenset[str] = frozenset()
     step: StepCall | None = None
     effect: str = ""
+    identified_by: str = ""
+    identity: str = ""
 
+    after_seq: int = 0
     count: int = 0
     key: str = ""
     cause: str = ""
@@ -167,10 +172,11 @@ class Replay:
         run: the first part of the names of its steps.
         gate: holds back its steps during a pause.
         guard: that of the client, if it redacts secrets.
-        module: that of the run's function.
+        module, classes: those of the run's function and of its arguments, as in `Origin`.
 
     Attributes:
         control: None for a run that is no workflow.
+        has_races: the code has called `Agent.first`.
         skips_pauses: a test has set it, so an attempt follows the last one at once.
     """
 
@@ -184,6 +190,7 @@ class Replay:
         guard: Guard | None = None,
         *,
         module: str = "",
+        classes: str = "",
     ) -> None:
         self.run_name: Final = run
         self.log: Final = log
@@ -191,11 +198,11 @@ class Replay:
         self.origins: Final = Origins(log)
         self.stored: Final = StoredCalls(log)
         self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
-        self.cause: Final = Origin(run_module=module).cause
+        self.cause: Final = Origin(run_module=module, run_classes=classes).cause
         self.control: Control | None = None
-        self.skips_pauses = False
-        self._agent, self._module = agent, module
-        self._gate, self._rng, self._guard = gate, rng, guard
+        self.skips_pauses = self.has_races = False
+        self._agent, self._module, self._classes = agent, module, classes
+        self._gate, self._rng, self.guard = gate, rng, guard
         self._completed: dict[str, int] = {}
         self._key_readers: set[str] = set()
         self._spare_copies: SpareCopies = {}
@@ -243,7 +250,8 @@ class Replay:
                 await control.call_begins(call)
             scope.failures.call_begins(call.label, call.caller.handling)
             self.warn_if_past_cancel(scope)
-            call.contestants = contestants_in(scope)
+            if self.has_races:
+                call.contestants = contestants_in(scope)
             for each in call.contestants:
                 await each.call_begins()
             with scope.order.looking():
@@ -255,7 +263,10 @@ class Replay:
                 await each.admit(call.key, has_outcome=call.has_outcome)
             if control:
                 await control.admit(call)
-            if call.effect and not (call.has_outcome or call.name in self.stored.by_name):
+            if self.has_races and (call.effect or call.name.startswith(ONCE)):
+                record_effect(scope)
+            may_repeat = call.effect and (self.stored.by_name or self.stored.once_steps)
+            if may_repeat and not (call.has_outcome or call.name in self.stored.by_name):
                 await self._check_new_effect(call)
             if scope.inside and call.name.startswith(self.run_name):
                 self.stored.add_inner(call.name, Origin.of(call.cause))
@@ -312,7 +323,7 @@ class Replay:
         """Equal calls are counted, so each happens. Calls inside a step count from 1 in each attempt."""
         caller, scope = call.caller, call.caller.scope
         # After `done()` a former call takes no count, since that may be the count of a later equal call.
-        if not (scope.asked_done and await self._take_former(call)):
+        if not (scope.asked_done and self.stored.by_name and await self._take_former(call)):
             call.count = await self._take_count(call)
             if self.stored.by_name and not scope.asked_done:
                 await self._take_former(call)
@@ -321,10 +332,13 @@ class Replay:
             _check_asked_ahead(call)
         site = caller.site if caller.made_for or caller.within else ""
         outer = ",".join([each.id for each in scope.chain[1 : 1 + _OUTER_STEPS]])
-        effect = call.effect
-        if effect and (step := next((each for each in scope.after_done if each.made_for or each.within), None)):
-            effect = f"{SKIPPABLE}/{step.made_for}/{step.site}/{step.within}"
-        origin = Origin(caller.made_for, site, call.module, self._module, caller.within, outer, effect)
+        outer_done = classes = ""
+        if call.effect and (step := next((each for each in scope.after_done if each.made_for or each.within), None)):
+            outer_done = f"{step.made_for}/{step.site}/{step.within}"
+        if call.step and not {dict, list}.isdisjoint(map(type, call.step.given.values())):
+            classes = classes_in(call.step.arguments[name] for name in call.step.identity)
+        place = caller.made_for, site, call.module, self._module, caller.within, outer
+        origin = Origin(*place, call.effect, call.identified_by, call.identity, outer_done, classes, self._classes)
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
         wait = scope.counts.next(f"{call.digest}:{count}") if call.is_question else 1
@@ -335,9 +349,9 @@ class Replay:
         scope.record_call(call.name)
         for each in call.contestants:
             each.call_is_identified(call.key, MadeCall(call.digest, count, call.name, call.is_question))
-        if (stored := self.stored.by_name.get(call.name)) is not None:
-            self.divergence.asked_for(stored)
-        elif call.step and not self.divergence.first_new:
+        if self.stored.by_name:
+            self.divergence.call_is_identified(call)
+        if call.step and not (self.divergence.first_new or call.name in self.stored.by_name):
             self.divergence.first_new = call.label
 
     async def _take_count(self, call: Call) -> int:
@@ -386,7 +400,7 @@ class Replay:
                 if pause_s is None:
                     raise
                 text = "step %s of agent %s failed (%s), attempt %d of %d: next one in %.1f s"
-                what = error_line(error, self._guard)
+                what = error_line(error, self.guard)
                 logger.warning(text, step.label, self._agent, what, number, step.retry.attempts, pause_s)
             pause_s = 0 if self.skips_pauses else pause_s
             await (self.control.pause(call, number, what, pause_s) if self.control else asyncio.sleep(pause_s))
@@ -422,7 +436,7 @@ class Replay:
             if self.reads_key(call.label):
                 await self._store_key_reader(call.label)
             if has_state:
-                changes = state.operations(self._guard)
+                changes = state.operations(self.guard)
             return result
 
         # A running step may be waiting for this one, or for the state that it has locked.

@@ -20,7 +20,7 @@ from tallystick.errors import Invalid
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.identity import (
-    IDENTIFIED,
+    STEP,
     call_digest,
     former_name,
     module_name,
@@ -186,9 +186,9 @@ class Run:
         step, inside, identity = step_call.step, caller.scope.inside, step_call.identity
         call = Call(caller, step.label, call_digest(step.label, inside, identity), step=step_call)
         if step.identified_by is None:
-            call.effect = "step" if step.takes_key or self.replay.reads_key(step.label) else ""
+            call.effect = STEP if step.takes_key or self.replay.reads_key(step.label) else ""
         elif step.takes_key:
-            call.effect = f"{IDENTIFIED}{digest_of([*step.identified_by])}.{digest_of(identity)}"
+            call.effect, call.identified_by, call.identity = STEP, digest_of([*step.identified_by]), digest_of(identity)
         if step.name is None:
             call.module, call.twins = module_name(step.function), twin_modules(step.function, step.label)
             former = former_name(step.function)
@@ -221,6 +221,7 @@ class Run:
             return bool(await self.record(scope, "done", name, look))
         with scope.order.looking():
             is_done = await look()
+        self.replay.origins.loops[digest_of(name)] = step.label
         scope.record_done(step.label, name, is_done=is_done)
         return is_done
 

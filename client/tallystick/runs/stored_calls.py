@@ -8,14 +8,16 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.equal_calls import Origin
-from tallystick.runs.identity import NOTE, ONCE, call_parts, stored_label
+from tallystick.runs.identity import CHILD, NOTE, ONCE, STEP_LABELS, call_parts, once_name, stored_label
 from tallystick.runs.log import EarlierStep, RunLog
 from tallystick.runs.scope import Scope
+from tallystick.runs.step_function import StepCall
 
 
 @dataclass(slots=True, eq=False)
@@ -37,6 +39,10 @@ class StoredCall:
         """Where an earlier execution began it, or 0."""
         return self.step.begun_seq if self.step else 0
 
+    def is_unasked(self, scope: Scope) -> bool:
+        """Return whether the code in a scope has asked neither for this call nor for a step around it."""
+        return self.id not in scope.asked and scope.asked.isdisjoint(self.origin.outer_ids)
+
     @property
     def short_name(self) -> str:
         """Its name without that of the run: `shop.pay:DIGEST:1`."""
@@ -48,7 +54,7 @@ class StoredCalls:
 
     Attributes:
         by_name: those of earlier executions, and those that this one has made inside steps.
-        once_steps: returns the steps with `once_per` and a name that were begun during the run; None if it is new.
+        once_steps: returns the steps with `once_per` and a name that the run may have begun; None if it is new.
     """
 
     def __init__(self, log: RunLog) -> None:
@@ -58,6 +64,8 @@ class StoredCalls:
         self._once: dict[str, list[StoredCall]] = {}
         self._earlier: dict[str, list[StoredCall]] = defaultdict(list)
         self._inside: dict[tuple[str, str], dict[StoredCall, None]] = defaultdict(dict)
+        self._labels: set[str] = set()
+        self._watchers: dict[str, list[asyncio.Event]] = defaultdict(list)
         self._reading = asyncio.Lock()
 
     def load(self, steps: Iterable[EarlierStep]) -> None:
@@ -66,6 +74,25 @@ class StoredCalls:
             if not (label := call_parts(step.name)[0]).startswith(NOTE):
                 self.by_name[step.name] = stored = StoredCall(step.name, digest_of(step.name), step)
                 self._earlier[label].append(stored)
+        self._labels = {label for label in self._earlier if not label.startswith(CHILD)}
+
+    def undefined_labels(self) -> list[str]:
+        """Return the stored labels that belong to no step of this program."""
+        return sorted(self._labels - STEP_LABELS)
+
+    def was_asked(self, stored: StoredCall) -> None:
+        """Wake those who wait in `until_asked`."""
+        for event in self._watchers.pop(stored.id, ()):
+            event.set()
+
+    async def until_asked(self, stored: StoredCall, timeout_s: float) -> None:
+        """Wait until the code asks for a call or a step around it, or until the time is over."""
+        event = asyncio.Event()
+        for each in (stored.id, *stored.origin.outer_ids):
+            self._watchers[each].append(event)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await event.wait()
 
     def has_label(self, label: str) -> bool:
         """Return whether an earlier execution made a call with this label."""
@@ -111,12 +138,17 @@ class StoredCalls:
         await self._with_origins(sorted(unread, key=lambda each: each.step.begun_seq if each.step else 0))
         return [each.name for each in calls if outer_id in each.origin.outer_ids]
 
-    async def made_once(self, scope: Scope, name: str) -> list[StoredCall]:
+    async def made_once(self, scope: Scope, call: StepCall) -> list[StoredCall]:
         """Return the unasked calls that a step made in this run while it still had `once_per`."""
+        name = call.step.label
         if self.once_steps is not None and name not in self._once:
             steps = sorted(await self.once_steps(name), key=lambda step: step.begun_seq)
             self._once[name] = [StoredCall(step.name, digest_of(step.name), step) for step in steps]
-        return _left(scope.chain[0], self._once.get(name, ()))
+        calls = self._once.get(name, [])
+        if calls and not scope.run.workflow:  # A plain run has no stored start, so its calls are known by their values.
+            own = tuple(f"{once_name(name, [each])}:" for each in call.given.values() if each not in (None, ""))
+            calls = [each for each in calls if f"{each.name}:".startswith(own)]
+        return _left(scope.chain[0], calls)
 
     def may_be_inside_asked_step(self, stored: StoredCall, scope: Scope) -> bool:
         """0.3.0 stored no outer steps. Return whether a call began during a step that this execution has asked for."""
@@ -142,4 +174,4 @@ class StoredCalls:
 
 
 def _left(scope: Scope, calls: Iterable[StoredCall]) -> list[StoredCall]:
-    return [each for each in calls if each.id not in scope.asked and scope.asked.isdisjoint(each.origin.outer_ids)]
+    return [each for each in calls if each.is_unasked(scope)]

@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn, cast
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.leases.lease import ClaimedLease
-from tallystick.runs.identity import ASK, CHILD, IDENTIFIED, call_parts
+from tallystick.runs.identity import ASK, CHILD, STEP_LABELS, call_parts
 from tallystick.runs.log import AgentLog
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
@@ -237,8 +237,8 @@ class _DryExecution(Execution):
 
     def _is_effect(self, stored: StoredCall) -> bool:
         origin, label = stored.origin, call_parts(stored.name)[0]
-        if origin.effect.startswith(IDENTIFIED):
-            return bool(origin.outer)  # It is found only if the step around it is.
+        if origin.identified_by:
+            return bool(origin.outer) or label not in STEP_LABELS  # The step around it, or its name, may have changed.
         if origin.effect or self._replay.reads_key(label):
             return True
         if origin.outer:

@@ -14,11 +14,12 @@ from contextlib import suppress
 from typing import Final
 
 from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON
+from tallystick._model.json import JSON, to_time
 from tallystick._model.question_names import id_of_hold
 from tallystick.errors import NotFound, TallystickError
 from tallystick.runs.divergence import Decision
 from tallystick.runs.notes import HELD, Note
+from tallystick.runs.previews import preview_of
 from tallystick.runs.questions import Question, Questions
 from tallystick.runs.replay import Call
 from tallystick.runs.run import Run
@@ -31,8 +32,8 @@ from tallystick.workflows.waits import Waits
 HOLD_S: Final = 300.0
 """A held run is replayed again after this long, in case its earlier code has come back."""
 
-HOLD_CHOICES: Final = 100
-"""Maximum number of stored calls among which a person can choose for a held run. They are the oldest ones."""
+BEFORE_RESULTS: Final = ". The oldest are "
+"""From here on, the text of a hold shows stored results, which belong into no error."""
 
 _SHOWN: Final = 5
 _KEY: Final = digest_of(HELD)
@@ -76,11 +77,11 @@ class Hold:
         """Return the decision about a call, or hold the run. Return None if the call only gets a warning."""
         if not self._is_strict or self._cancellation.is_delivered:
             return None
-        choices = {each.short_name: each for each in passed[:HOLD_CHOICES]}
+        choices = {each.short_name: each for each in passed}
         if decision := self._take_decision(call, choices):
             return decision
         # A task of its own stores the hold, so that no timeout or `except` around the call can undo it.
-        self.task = self.task or asyncio.create_task(self._hold(call, list(choices), problem))
+        self.task = self.task or asyncio.create_task(self._hold(call, passed, problem))
         raise await self._suspension.hold(call.caller.scope)
 
     async def end_earlier(self) -> None:
@@ -105,13 +106,14 @@ class Hold:
         self._notes.withdraw([self._earlier])
         return Decision(stored, keeps=verb == "keep")
 
-    async def _hold(self, call: Call, names: list[str], problem: str) -> None:
+    async def _hold(self, call: Call, passed: Sequence[StoredCall], problem: str) -> None:
         knows_cancel = self._cancellation.is_wanted  # One that comes later wakes the run at once.
         try:
             await self._suspension.steps_have_ended()
             divergence, now_unix_ms = self._run.replay.divergence, await self._waits.now_unix_ms()
             # A decision about a parallel call may have taken one of the stored ones.
-            names = [each.short_name for each in (await divergence.passed_over(call))[:HOLD_CHOICES]] or names
+            passed = await divergence.passed_over(call) or passed
+            names = [each.short_name for each in passed]
             note = self._earlier
             if note is not None and self._is_unanswered and note.value["stored"] == names:
                 self._earlier = None  # Its question stays.
@@ -120,7 +122,7 @@ class Hold:
                 has_others = any(each is not call and each.label == call.label for each in divergence.checked)
                 note = self._notes.add(HELD, _KEY, {"new": call.name, "stored": names, "has_others": has_others})
                 await self._notes.write()
-                await self._ask(self._id(note), names, problem, now_unix_ms)
+                await self._ask(self._id(note), passed, problem, now_unix_ms)
         except TallystickError as error:
             logger.warning("run %s of agent %s is left to be recovered: %s", self._stored.id, self._stored.agent, error)
             self._suspension.abandon()
@@ -128,7 +130,7 @@ class Hold:
             until_unix_ms = now_unix_ms + round(HOLD_S * 1000)
             self._suspension.suspend(wake_unix_ms=until_unix_ms, questions=[self._id(note)], knows_cancel=knows_cancel)
 
-    async def _ask(self, question_id: str, names: list[str], problem: str, now_unix_ms: int) -> None:
+    async def _ask(self, question_id: str, passed: Sequence[StoredCall], problem: str, now_unix_ms: int) -> None:
         namespace, agent, branch = self._run.agent
         options = [] if namespace == "default" else ["--namespace", namespace]
         command = shlex.join(["tallystick", "run", "resolve", *options, agent, self._stored.id])
@@ -137,14 +139,20 @@ class Hold:
             f"`{command} keep`. With `repeat` in place of `keep`, the call is made again"
         )
         answers: list[JSON] = ["keep", "repeat"]
-        if len(names) > 1:
-            text += (
-                f". {len(names)} stored calls fit, so name one with --call. The oldest are {', '.join(names[:_SHOWN])}"
-            )
-            answers = ["repeat", *(f"{verb} {name}" for verb in ("keep", "repeat") for name in names)]
-        logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)
+        logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
+        if len(passed) > 1:
+            shown = "; ".join([await self._described(each) for each in passed[:_SHOWN]])
+            text += f". {len(passed)} stored calls fit, so name one with --call{BEFORE_RESULTS}{shown}"
+            answers = ["repeat", *(f"{verb} {each.short_name}" for verb in ("keep", "repeat") for each in passed)]
         schema: JSON = {"type": "string", "enum": answers}
         await self._people.store(Question(question_id, agent, branch, self._run.name, text, schema, now_unix_ms))
 
     def _id(self, note: Note) -> str:
         return id_of_hold(self._stored.token, note.name)
+
+    async def _described(self, stored: StoredCall) -> str:
+        replay = self._run.replay
+        found = await replay.log.find(stored.name)
+        outcome = preview_of({"result": found.result}, replay.guard) if found and found.is_completed else "unfinished"
+        begun = f", begun {to_time(stored.step.begun_unix_ms):%Y-%m-%d %H:%M:%S} UTC" if stored.step else ""
+        return f"{stored.short_name}{begun}, {outcome}"

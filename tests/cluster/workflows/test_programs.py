@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import signal
 import subprocess
 import sys
@@ -399,9 +400,57 @@ def test_an_error_that_is_false_is_raised_like_any_other(client):
         client.agent("false").start(rejected).result(timeout_s=WITHIN_S)
 
 
-def test_the_blocking_client_refuses_a_race(client):
+@tallystick.workflow(strict=True)
+def blocking_races(agent):
+    names = [agent.first(reply=agent.receive, reminder=functools.partial(agent.sleep, 0.05))[0]]
+    try:
+        return [*names, *agent.first(reply=agent.receive, answer=functools.partial(agent.ask, "Fine?"))]
+    finally:
+        agent.append(tallystick.ops.append("/ends", 1))
+
+
+@pytest.mark.slow
+def test_blocking_waits_race_across_a_suspension_and_get_the_cancel(client):
+    with client.worker(blocking_races):
+        answered, cancelled = (client.agent(f"racer/{each}").start(blocking_races) for each in (1, 2))
+        until = time.monotonic() + WITHIN_S
+        while not all(each.status() == "waiting" and each.info().questions for each in (answered, cancelled)):
+            assert time.monotonic() < until
+            time.sleep(0.1)
+        client.agent("racer/1").send("hello")
+        cancelled.cancel()
+        assert answered.result(timeout_s=WITHIN_S) == ["reminder", "reply", "hello"]
+        with pytest.raises(tallystick.RunCancelled):
+            cancelled.result(timeout_s=WITHIN_S)
+    assert [client.agent(f"racer/{each}").read().state for each in (1, 2)] == [{"ends": [1]}] * 2
+
+
+def test_the_blocking_client_refuses_a_race_of_threads(client):
     def race(agent):
         agent.first(a=lambda: 1)
 
-    with pytest.raises(tallystick.Invalid, match="needs the async client"):
+    with pytest.raises(tallystick.Invalid, match="takes the waits"):
         client.agent("racer").run(race)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("orders", "warnings"), [([1, 2, 3], 0), ([1, 2], 1)])
+def test_stored_tasks_that_queue_behind_a_new_effect_get_their_chance(client, caplog, orders, warnings):
+    @tallystick.step
+    def transfer(order, *, effect_key):
+        return order
+
+    def job(agent):
+        is_queued = threading.Event()
+        with agent.executor(1) as pool:
+            pool.submit(is_queued.wait)
+            results = pool.map(transfer, executions.pop())
+            is_queued.set()
+        if executions:
+            raise ConnectionError
+        return list(results)
+
+    executions, agent = [orders, [2, 3]], client.agent(f"queue/{warnings}")
+    with pytest.raises(ConnectionError):
+        agent.run(job)
+    assert (agent.run(job), caplog.text.count("may happen twice")) == (orders, warnings)

@@ -11,6 +11,8 @@ import pytest
 
 import tallystick
 from tallystick import Conflict, GiveUp, Invalid, ops
+from tallystick.runs.divergence import Divergence
+from tallystick.runs.identity import STEP_LABELS
 from tallystick.testing import eventually
 from tallystick.workflows.hold import HOLD_S
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
@@ -175,6 +177,7 @@ async def test_a_person_names_one_of_several_stored_calls(cluster, client):
     run = await before_deploy(client, body)
     async with client.worker(deployed, strict=True):
         oldest = (await is_held(run)).detail.partition("The oldest are ")[2].split(", ")[0]
+        assert 'result="old 2"' in (await run.info()).detail
         with pytest.raises(Invalid, match=oldest):
             await run.resolve("keep")
         await run.resolve("keep", call=oldest)
@@ -435,7 +438,7 @@ async def test_a_step_that_reads_its_key_from_the_run_is_an_effect(cluster, clie
 
 
 @simulated()
-async def test_a_hold_says_if_the_stored_call_may_be_that_of_another_step(cluster, client, monkeypatch):
+async def test_an_old_run_may_call_an_effect_inside_a_step_and_directly(cluster, client, monkeypatch):
     async def body(agent):
         await outer(7)
         await agent.receive()
@@ -444,6 +447,24 @@ async def test_a_hold_says_if_the_stored_call_may_be_that_of_another_step(cluste
     with monkeypatch.context() as patch:
         patch.setattr("tallystick.runs.equal_calls.Origin.cause", "")  # 0.3.0 stored no outer steps.
         run = await before_deploy(client, body)
+    await client.agent("a").send("end")
+    await finished(client, run)
+    assert [order for order, *_ in bank] == [7, 8]
+
+
+@simulated()
+async def test_an_old_run_is_held_for_a_changed_effect_beside_a_step(cluster, client, monkeypatch):
+    @tallystick.step
+    async def slow():
+        await asyncio.sleep(1)
+
+    async def late():
+        await asyncio.sleep(0.5)
+        await pay(7, code.prompt)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("tallystick.runs.equal_calls.Origin.cause", "")
+        run = await before_deploy(client, lambda _: asyncio.gather(slow(), late()))
     async with client.worker(deployed, strict=True):
         assert "inside another step" in (await is_held(run)).detail
 
@@ -481,7 +502,99 @@ async def test_a_step_that_has_lost_once_per_is_held(cluster, client):
     (checked,) = await client.check_runs(deployed)
     assert checked.may_repeat == ("no-longer-once:7",) and "no-longer-once" in str(checked)
     async with client.worker(deployed, strict=True):
-        await is_held(run)
+        assert "has lost once_per" in (await is_held(run)).detail
         await run.resolve("keep")
         assert await run.result(timeout_s=20) == "old"
     assert len(bank) == 1
+
+
+@pytest.mark.parametrize("options", [{}, {"identified_by": "order"}])
+@simulated()
+async def test_a_renamed_effect_is_held(cluster, client, options):
+    run = await before_deploy(client, lambda _: paying(name=f"{code.prompt}-name", **options)(7, code.prompt))
+    STEP_LABELS.remove("old-name")  # The new program doesn't define it.
+    assert (await kept(client, run), len(bank)) == ("old", 1)
+
+
+@simulated()
+async def test_another_effect_may_be_added_before_a_stored_one(cluster, client):
+    async def body(agent):
+        if code.prompt == "new":
+            await paying(name="added")(7, "")
+        await pay(7, "")
+
+    await finished(client, await before_deploy(client, body))
+    assert len(bank) == 2
+
+
+@simulated()
+async def test_a_call_does_not_take_the_result_of_a_class_with_its_other_fields(cluster, client):
+    short, long = dataclasses.make_dataclass("Refund", ["number"]), dataclass_with(extra=0)
+
+    @tallystick.step
+    async def kind_of(items):
+        return type(items[0]).__name__
+
+    async def body(agent):
+        return [await kind_of([each(1)]) for each in ([short] if code.prompt == "old" else [long, short])]
+
+    assert await finished(client, await before_deploy(client, body)) == ["Order", "Refund"]
+
+
+async def plain(agent, *_):
+    await code.body(agent)
+    if code.prompt == "old":
+        raise ConnectionError
+
+
+async def interrupted(client, body, *arguments):
+    code.body = body
+    with pytest.raises(ConnectionError):
+        await client.agent("a").run(plain, *arguments)
+    code.prompt = "new"
+
+
+@pytest.mark.parametrize("make", [dataclass_with, model_with])
+@simulated()
+async def test_a_plain_run_continues_if_its_argument_has_gained_optional_fields(cluster, client, make):
+    await interrupted(client, lambda _: pay(7, ""), make()(number=1))
+    other = dataclasses.make_dataclass("Refund", ["number", ("extra", int, 0)])
+    await client.agent("a").run(plain, other(1))
+    assert len(bank) == 2
+    for payments in (2, 3):
+        await client.agent("a").run(plain, make(a=1, b=2)(number=1))
+        assert len(bank) == payments
+
+
+@simulated()
+async def test_a_plain_run_warns_of_a_step_that_has_lost_once_per(cluster, client, caplog):
+    await interrupted(client, lambda _: paying(name="was-once", once_per="order")(7, ""))
+    code.body = lambda _: asyncio.gather(*(paying(name="was-once")(order, "") for order in (7, 8)))
+    for _ in range(2):
+        await client.agent("a").run(plain)
+        assert caplog.text.count("has lost once_per") == 1
+
+
+@pytest.mark.parametrize(("old", "new"), [("AP", "PA"), ("PA", "AP"), ("APB", "ABP"), ("ABP", "APB")])
+@simulated()
+async def test_a_changed_effect_that_moves_across_a_done_loop_gets_a_warning(cluster, client, caplog, old, new):
+    def program(parts):
+        loop = " for item in (1, 2):\n  if not await {0}.done(item): await {0}(item, '')\n"
+        lines = [" await pay(7, code.prompt)\n" if each == "P" else loop.format(each) for each in parts]
+        names = globals() | {each: paying(name=f"loop-{each}", once_per="order") for each in "AB"}
+        exec("async def body(agent):\n" + "".join(lines), names)  # noqa: S102 - two versions of one function
+        return names["body"]
+
+    await interrupted(client, program(old))
+    code.body = program(new)
+    await client.agent("a").run(plain)
+    assert caplog.text.count("may happen twice") == 1
+
+
+@simulated()
+async def test_changed_effects_are_compared_with_each_stored_one_only_once(cluster, client, caplog, monkeypatch):
+    await interrupted(client, lambda _: asyncio.gather(*(pay(order, code.prompt) for order in range(20))))
+    compared, is_alike = [], Divergence._is_alike
+    monkeypatch.setattr(Divergence, "_is_alike", lambda *args: compared.append(1) or is_alike(*args))
+    await client.agent("a").run(plain)
+    assert caplog.text.count("may happen twice") == len(compared) == 20

@@ -408,12 +408,22 @@ async def test_a_message_that_wins_a_race_which_itself_loses_is_given_back(clust
     assert await replayed(client, program) == ["other", "hello", None]
 
 
+@pytest.mark.slow(keep=1)
+@pytest.mark.parametrize("has_effect", [False, True])
 @simulated()
-async def test_a_loser_that_is_cancelled_with_a_message_gets_a_warning(cluster, client, caplog):
-    async def handle(agent):
-        return await answer_after(await agent.receive(), 5)
+async def test_a_loser_gives_its_message_back_unless_it_has_begun_an_effect(cluster, client, caplog, has_effect):
+    @tallystick.step
+    async def work(message):
+        await (charge if has_effect else answer_after)(message, 5)
+
+    async def program(agent):
+        async def handle():
+            await work(await agent.receive())
+
+        await agent.first(handled=handle(), other=answer_after("", 1))
+        return [await agent.receive(timeout_s=0) for _ in range(2)]
 
     await client.agent("a").send("hello")
-    await replayed(client, lambda agent: agent.first(handled=handle(agent), other=answer_after("", 1)))
-    assert "after it had received a message" in caplog.text
+    assert await replayed(client, program) == [None if has_effect else "hello", None]
+    assert ("after it had received a message" in caplog.text) == has_effect
     caplog.clear()
