@@ -28,6 +28,8 @@ FRAMES_RETRY_S: Final = 60.0
 """Time for which calls use the gRPC stream after a TCP connection for calls failed."""
 FRAMES_STABLE_S: Final = 10.0
 """Age from which a closed TCP connection for calls is replaced at once, and does not count as failed."""
+RUNS_READ: Final = 1000
+"""Runs that one call reads."""
 READ_PATHS: Final = 1000
 """Paths in one read of parts of a state."""
 READ_PATH_BYTES: Final = 4096

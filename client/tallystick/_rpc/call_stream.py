@@ -6,6 +6,7 @@ calls to older nodes, remain separate gRPC calls. For a store in a folder, a Uni
 
 - A call ends like a separate gRPC call: with its answer, an `AioRpcError`, or the caller's cancellation.
 - When a connection fails, all its calls fail as UNAVAILABLE: writes among them may have been applied.
+- The streams that wait for runs, messages, answers and pauses share the connection too.
 - No call waits for the TCP connection to open.
 - The gRPC stream stays open beside the TCP connection, and both end together: the stream authenticates the client, and
   gRPC's pings detect a frozen node.
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import grpc
 
+from tallystick._model.listings import QUESTIONS
 from tallystick._rpc import call_limits as limits
 from tallystick._rpc.frames import FrameConnection, open_frames, open_socket_frames
 from tallystick._rpc.token import Token
@@ -35,6 +37,13 @@ if TYPE_CHECKING:
 PATH: Final = "/tallystick.v1.CallService/Calls"
 _DETAILS: Final = "grpc-status-details-bin"
 _CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
+_SHARED: Final[dict[str, Callable[[Any], bool]]] = {
+    "FollowRun": lambda _: True,
+    "WatchInbox": lambda _: True,
+    "WatchPause": lambda _: True,
+    "Watch": lambda request: request.agent.startswith(QUESTIONS),
+}
+"""Which streams share the connection. A busy watch doesn't, since each message would take a round trip."""
 
 Metadata = tuple[tuple[str, str], ...]
 RequestT = TypeVar("RequestT")
@@ -84,6 +93,7 @@ class MultiplexedChannel:
         self._stream: _CallStream | None = None
         self._unsupported_until_s = 0.0
         self._no_frames_until_s = 0.0
+        self._unshared_until_s = 0.0
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._channel, name)
@@ -99,6 +109,31 @@ class MultiplexedChannel:
         single = self._channel.unary_unary(method, request_serializer, response_deserializer, **options)
         return _Method(self, method, single, request_serializer, response_deserializer)
 
+    def unary_stream(
+        self,
+        method: str,
+        request_serializer: Callable[[Any], bytes],
+        response_deserializer: Callable[[bytes], Any],
+        **options: Any,
+    ) -> Callable[..., Any]:
+        """Return the callable of a stream. A shared one has only the methods `read` and `cancel`."""
+        single = self._channel.unary_stream(method, request_serializer, response_deserializer, **options)
+        if (is_shared := _SHARED.get(method.rpartition("/")[2])) is None:
+            return single
+
+        def call(request: Any, **given: Any) -> Any:
+            def fall_back() -> Any:
+                self._unshared_until_s = self._clock() + limits.UNSUPPORTED_S
+                return single(request, **given)
+
+            if is_shared(request) and self._clock() >= self._unshared_until_s:
+                data = request_serializer(request)
+                if (exchange := self.exchange_for(data, self._metadata)) is not None:
+                    return _SharedStream(exchange, exchange.open(method, data), response_deserializer, fall_back)
+            return single(request, **given)
+
+        return call
+
     def exchange_for(self, request: bytes, metadata: Metadata) -> _CallExchange | None:
         """Return the connection for a request, opening it if necessary; None: use a separate gRPC call."""
         if len(request) > limits.REQUEST_BYTES or (metadata is not self._metadata and metadata != self._metadata):
@@ -113,7 +148,7 @@ class MultiplexedChannel:
             frames = self._frames if self._clock() >= self._no_frames_until_s else None
             self._stream = _CallStream(self._channel, self._metadata, frames, self._avoid_frames)
         exchange = self._stream.choose_exchange()
-        return exchange if len(exchange.waiting) < limits.MAX_CALLS else None
+        return exchange if exchange.call_count < limits.MAX_CALLS else None
 
     def set_unsupported(self) -> None:
         """Use separate gRPC calls for a while, since the node does not support the service."""
@@ -155,6 +190,36 @@ class _Method(Generic[RequestT, ResponseT]):
                 return self._deserialize(response)
             self._channel.set_unsupported()
         return await self._single(request, timeout=timeout, metadata=metadata)
+
+
+class _SharedStream:
+    """A stream of responses on a connection for calls. At an older node, it becomes a gRPC stream of its own."""
+
+    def __init__(
+        self, exchange: _CallExchange, call_id: int, deserialize: Callable[[bytes], Any], fall_back: Callable[[], Any]
+    ) -> None:
+        self._exchange, self._id, self._deserialize, self._fall_back = exchange, call_id, deserialize, fall_back
+        self._first = exchange.waiting.get(call_id)
+        self._single: Any = None
+
+    async def read(self) -> Any:
+        """Return the next message. The end of the stream raises `AioRpcError`, as a failure does."""
+        if self._single is None:
+            message, self._first = self._first or self._exchange.resume(self._id), None
+            try:
+                if (data := await message) is not None:
+                    return self._deserialize(data)
+            except grpc.aio.AioRpcError as error:
+                if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
+                    raise
+            self.cancel()
+            self._single = self._fall_back()
+        return await self._single.read()
+
+    def cancel(self) -> None:
+        self._exchange.close_stream(self._id)
+        if self._single is not None:
+            self._single.cancel()
 
 
 class _CallStream:
@@ -214,16 +279,27 @@ class _CallStream:
 
     def _check_idle(self, last_id: int) -> None:
         """End the stream if there was no call since the last check, and none is running."""
-        exchanges = [self._exchange, *([self._frames.exchange] if self._frames is not None else [])]
+        exchanges = self._exchanges()
         newest_id = sum(exchange.last_id for exchange in exchanges)
-        if newest_id == last_id and not any(exchange.waiting for exchange in exchanges):
-            self.end()
-        else:
+
+        def check_later() -> None:
             self._idle_timer = self._loop.call_later(limits.IDLE_S, self._check_idle, newest_id)
 
+        if in_use := next((exchange for exchange in exchanges if exchange.streams), None):
+            in_use.after_streams = check_later  # A wait may take days, which a simulation skips only without timers.
+        elif newest_id == last_id and not any(exchange.waiting for exchange in exchanges):
+            self.end()
+        else:
+            check_later()
+
+    def _exchanges(self) -> list[_CallExchange]:
+        return [self._exchange, *([self._frames.exchange] if self._frames is not None else [])]
+
     def end(self) -> None:
-        """Accept no more calls. The stream ends when the running ones are answered."""
+        """Accept no more calls. The stream ends when the running ones are answered, so the shared streams fail now."""
         self.is_closing = True
+        for exchange in self._exchanges():
+            exchange.fail_streams()
         self._has_outgoing.set()
 
     async def _write(self) -> None:
@@ -301,7 +377,9 @@ class _CallExchange:
     Each call ends with its answer, an `AioRpcError`, or the caller's cancellation.
 
     Attributes:
-        waiting: the calls without an answer, by id.
+        waiting: the calls without an answer, and the streams that wait for a message, by id.
+        streams: the ids of the open streams.
+        after_streams: called once when the last of them is closed.
         last_id: id of the newest call.
         outgoing: messages to send, oldest first.
 
@@ -312,6 +390,8 @@ class _CallExchange:
 
     def __init__(self, on_outgoing: Callable[[], None], send_now: Callable[[], None] = lambda: None) -> None:
         self.waiting: dict[int, asyncio.Future[bytes | None]] = {}
+        self.streams: dict[int, None] = {}
+        self.after_streams: Callable[[], None] | None = None
         self.last_id = 0
         self.outgoing: deque[calls_pb2.CallsRequest] = deque()
         self._outgoing_bytes = 0
@@ -350,6 +430,45 @@ class _CallExchange:
             raise
         finally:
             del self._ends_s[call_id]
+
+    @property
+    def call_count(self) -> int:
+        """The number of running calls, without the streams."""
+        return len(self._ends_s)
+
+    def open(self, path: str, request: bytes) -> int:
+        """Open a stream, and return its id. `waiting` then has its first message."""
+        self.last_id += 1
+        self.streams[self.last_id], self.waiting[self.last_id] = None, self._loop.create_future()
+        self.next_message(len(path) + len(request)).calls.add(
+            id=self.last_id, method=path, request=request, is_stream=True
+        )
+        return self.last_id
+
+    def resume(self, call_id: int) -> asyncio.Future[bytes | None]:
+        """Ask for the next message of a stream. Raises `AioRpcError` if its connection has ended."""
+        if call_id not in self.streams:
+            raise _error(grpc.StatusCode.UNAVAILABLE, "the connection for calls has ended")
+        self.next_message(0).resumed.append(call_id)
+        return self.waiting.setdefault(call_id, self._loop.create_future())
+
+    def close_stream(self, call_id: int) -> None:
+        """Forget a stream, and notify the node."""
+        if call_id in self.streams and not self._loop.is_closed():
+            for by_id in (self.streams, self.waiting, self._parts):
+                by_id.pop(call_id, None)
+            self.next_message(0).cancelled.append(call_id)
+            if not self.streams and (after := self.after_streams) is not None:
+                self.after_streams = None
+                after()
+
+    def fail_streams(self) -> None:
+        """Fail the streams as UNAVAILABLE, so that their readers continue on another connection."""
+        self.after_streams = None
+        for call_id in list(self.streams):
+            if (future := self.waiting.get(call_id)) is not None and not future.done():
+                future.set_exception(_error(grpc.StatusCode.UNAVAILABLE, "the connection for calls is being replaced"))
+            self.close_stream(call_id)
 
     def next_message(self, size_bytes: int) -> calls_pb2.CallsRequest:
         """Return the message for a request of this size: the newest one, or a new one if that is full."""
@@ -403,6 +522,7 @@ class _CallExchange:
             self._timer.cancel()
         waiting, self.waiting = self.waiting, {}
         self._parts.clear()
+        self.streams.clear()
         return [future for future in waiting.values() if not future.done()]
 
     def _abandon(self, call_id: int) -> None:
@@ -519,6 +639,11 @@ class _CallFrames:
         self._is_scheduled = bool(self.exchange.outgoing)
         if self._is_scheduled:
             self._waiting_writable = self._loop.create_task(self._flush_later())
+            self._waiting_writable.add_done_callback(self._close_if_cancelled)
+
+    def _close_if_cancelled(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled():  # Otherwise the connection would take calls, and never send them.
+            self.close("the writer of the connection for calls was cancelled")
 
     async def _flush_later(self) -> None:
         await self._connection.writable()

@@ -77,6 +77,8 @@ class Calls:
 
     Attributes:
         before_write: gets each request of `write` before it is sent, and may change or refuse it.
+        reconnecting: held by the stream that looks for another node. Thousands of others may wait behind it.
+        looking_for_workers: held by the wait that checks whether its run is served, for the same reason.
     """
 
     def __init__(self, endpoints: Endpoints, *, timeout_s: float, runtime: Environment, token: Token | None) -> None:
@@ -85,6 +87,8 @@ class Calls:
         self.session = Session()
         self.runtime = runtime
         self.background = Background()
+        self.reconnecting = asyncio.Lock()
+        self.looking_for_workers = asyncio.Lock()
         self.before_write: Callable[[object], None] | None = None
         self.closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -218,7 +222,7 @@ class Calls:
             self._leave_loop()
 
     def _leave_loop(self) -> None:
-        self.background = Background()
+        self.background, self.reconnecting, self.looking_for_workers = Background(), asyncio.Lock(), asyncio.Lock()
         for endpoint in self.endpoints.all():
             endpoint.drop()
 

@@ -150,6 +150,8 @@ class Endpoint:
         self.address = address
         self._token = token
         self.backoff_until_s = 0.0
+        self.replacement: tuple[float, Endpoint | None] = (0.0, None)
+        """Until when its streams move to which node if it has no leader. None: the others have none either."""
         self.intercept: Callable[[grpc.aio.Channel], grpc.aio.Channel] | None = None
         """For the test kit: replaces the channel that the stubs use, whatever the transport."""
         self._failures = 0

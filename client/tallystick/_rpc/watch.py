@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import math
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, nullcontext
 from typing import TYPE_CHECKING, TypeVar
 
 import grpc
@@ -84,6 +84,43 @@ async def watch_with_progress(
             await asyncio.sleep(retry.after(attempt.failure, calls.runtime.clock()))
 
 
+async def follow(
+    calls: Calls,
+    method: Callable[[Endpoint], UnaryStreamMultiCallable[RequestT, ResponseT]],
+    request: RequestT,
+    response_type: type[ResponseT],
+) -> AsyncGenerator[ResponseT, None]:
+    """Yield the messages of a stream. If its node fails, `request` is sent to another, as it is by then."""
+    retry: Retry | None = None
+
+    async def pause(failure: Failure) -> None:
+        nonlocal retry
+        calls.failed(endpoint, failure)
+        retry = retry or Retry(math.inf, calls.runtime.rng)
+        await asyncio.sleep(retry.after(failure, calls.runtime.clock()))
+
+    while True:
+        async with calls.reconnecting if retry else nullcontext():
+            while True:
+                calls.check_open()
+                endpoint = calls.endpoints.for_leader(calls.runtime.clock())  # A follower applies a commit later.
+                try:
+                    if retry:
+                        await calls.ready(endpoint, ATTEMPT_S)
+                    break
+                except AttemptError as attempt:
+                    await pause(attempt.failure)
+        try:
+            async with aclosing(read_watch(calls, endpoint, method, request, response_type)) as responses:
+                async for response in responses:
+                    retry = None
+                    endpoint.succeeded()
+                    calls.session.saw_header(response.header)
+                    yield response
+        except AttemptError as attempt:
+            await pause(attempt.failure)
+
+
 async def current_revision(calls: Calls, namespace: str) -> Revision:
     """Return the current revision, read from the leader."""
     request = state_pb2.ListAgentsRequest(
@@ -117,9 +154,18 @@ async def read_watch(
             if not isinstance(response, response_type):
                 raise AttemptError(Failure(Unavailable(f"{endpoint.address} ended the watch")))
             yield response
-            if _is_cut_off(response) and (other := await find_node_with_leader(calls, endpoint)) is not None:
+            if _is_cut_off(response) and (other := await _replacement(calls, endpoint)) is not None:
                 calls.endpoints.move_to(other)
                 raise AttemptError(Failure(Unavailable(f"{endpoint.address} has no contact with the leader")))
+
+
+async def _replacement(calls: Calls, endpoint: Endpoint) -> Endpoint | None:
+    """Do `find_node_with_leader` once for all streams that learn together that their node is cut off."""
+    async with calls.reconnecting:
+        if endpoint.replacement[0] <= calls.runtime.clock():
+            found = await find_node_with_leader(calls, endpoint)
+            endpoint.replacement = (calls.runtime.clock() + ASK_OTHERS_S, found)
+        return endpoint.replacement[1]
 
 
 async def ask_for_contact(calls: Calls, endpoint: Endpoint, timeout_s: float) -> bool:

@@ -21,7 +21,6 @@ from tallystick.errors import Refused
 from tallystick.http import limits
 from tallystick.http.need import Allow, Need, Reads
 from tallystick.http.store import Store
-from tallystick.http.time_slices import TimeSlicer
 from tallystick.runs.asking import is_asked_by_tallystick
 from tallystick.runs.questions import Question
 from tallystick.workflows.handle import RunHandle
@@ -155,7 +154,6 @@ class ForwardedTokenAuth(BearerAuth):
         self._connect = connect
         self._stores: dict[str, Store] = {}  # by token; the one that was used last comes last
         self._users: Counter[str] = Counter()
-        self._followed_runs = TimeSlicer(limits.FOLLOWED_RUNS, limits.TIME_SLICE_S)
         self._closing: set[asyncio.Task[None]] = set()
 
     @contextmanager
@@ -189,7 +187,7 @@ class ForwardedTokenAuth(BearerAuth):
             task = asyncio.create_task(self._stores.pop(unused).client.close())
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
-        return Store(self._connect(token), self._followed_runs)
+        return Store(self._connect(token))
 
     async def close(self) -> None:
         """Close the clients of all tokens."""

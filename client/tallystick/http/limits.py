@@ -55,11 +55,8 @@ SHARED_WATCHES: Final = 16
 CATCH_UPS: Final = 32
 """Streams that read past events from a node at once. Others wait for their turn."""
 
-FOLLOWED_RUNS: Final = 256
-"""Output streams and waits that follow a run on a node at once. If there are more, they take turns."""
-
-TIME_SLICE_S: Final = 2.0
-"""Time for which each of them follows its run while others are waiting."""
+RUN_READS: Final = 256
+"""Reads of runs that one client makes at once. Thousands of waits may begin or end together."""
 
 USER_ID_CHARS: Final = 100
 """Characters of a user's encoded id in the names of her agents. A longer id is cut, and ends in a hash."""

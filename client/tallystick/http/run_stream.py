@@ -52,7 +52,7 @@ class RunStream:
             if "questions" in self._include:
                 watching = self._store.watches.notify(prefix_of_questions(self._agent), self._questions_changed)
                 self._question_tasks = [asyncio.create_task(each) for each in (watching, self._follow_questions(put))]
-        tasks = [asyncio.create_task(self._store.followed_runs.run(partial(self._read, put))), *self._question_tasks]
+        tasks = [asyncio.create_task(self._read(put)), *self._question_tasks]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
         finally:

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import AsyncGenerator
-from functools import partial
 from typing import Annotated
 from urllib.parse import quote
 
@@ -95,14 +94,15 @@ async def read_run(
     store = await admit(request, need)
     handle = store.run_to_read(agent, run)
     if wait_s:
-        ending = asyncio.create_task(store.followed_runs.run(partial(store.until_ended, handle)))
+        ending = asyncio.create_task(store.until_ended(handle))
         tasks = (ending, asyncio.create_task(until_disconnected(request.receive)))
         try:
             await asyncio.wait(tasks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
             await cancel_all(tasks)
         await admit(request, need)
-    return answer(auth_of(request).redacted("run", json_records.whole_run(await handle.info())))
+    async with store.run_reads:
+        return answer(auth_of(request).redacted("run", json_records.whole_run(await handle.info())))
 
 
 @router.post("/v1/agents/{agent}/runs/{run}/cancel", status_code=204)

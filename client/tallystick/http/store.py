@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import aclosing
 from typing import Any, NamedTuple, TypeAlias
 
 from tallystick._client import Client
@@ -12,7 +11,6 @@ from tallystick._model.json import JSON, check_text
 from tallystick._shared.calls import calls_of
 from tallystick.history.earlier_attempt import pinned_key
 from tallystick.http import limits
-from tallystick.http.time_slices import TimeSlicer
 from tallystick.http.watches import Watches
 from tallystick.runs.questions import Question, Questions
 from tallystick.v1 import workflow_pb2
@@ -44,15 +42,11 @@ class OpenRun(NamedTuple):
 
 
 class Store:
-    """A client and its shared watches. It also makes the calls for which `Client` lacks an argument.
+    """A client and its shared watches. It also makes the calls for which `Client` lacks an argument."""
 
-    Args:
-        followed_runs: shared by all clients of a process, since they take the places of the same nodes.
-    """
-
-    def __init__(self, client: Client, followed_runs: TimeSlicer | None = None) -> None:
+    def __init__(self, client: Client) -> None:
         self.client = client
-        self.followed_runs = followed_runs or TimeSlicer(limits.FOLLOWED_RUNS, limits.TIME_SLICE_S)
+        self.run_reads = asyncio.Semaphore(limits.RUN_READS)
         calls = calls_of(client)
         self._questions = Questions(calls, client.namespace, client.agent)
         self._workflows = WorkflowStore(calls, client.namespace, calls.actor, has_secrets=False)
@@ -85,7 +79,8 @@ class Store:
     async def run(self, agent: str, run_id: str) -> workflow_pb2.RunInfo:
         """Read a run without its arguments and result."""
         check_text(agent=agent, id=run_id)
-        return (await self._workflows.get(agent, run_id, is_brief=True)).run
+        async with self.run_reads:
+            return (await self._workflows.get(agent, run_id, is_brief=True)).run
 
     async def open_runs(self, prefix: str) -> list[OpenRun]:
         """Return the runs of the agents with a prefix that have not ended, newest first."""
@@ -119,11 +114,7 @@ class Store:
 
     async def until_ended(self, run: RunHandle[Any]) -> None:
         """Wait for the end of a run. Unlike `result`, this does not raise the run's own error."""
-        request = workflow_pb2.FollowRunRequest(agent=self._workflows.ref(run.agent), id=run.id)
-        following = self._workflows.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)
-        async with aclosing(following) as responses:
-            while not (await anext(responses)).is_last:
-                pass
+        await self._workflows.ended(run.agent, run.id)
 
     async def answer(
         self, agent: str, question: str, value: JSON, cause: str, key: str | None, expected: Question | None

@@ -12,7 +12,8 @@ supervisor or run could acquire it first, and the paused run could not continue.
 Only if a pause runs out does the run take a new epoch, since a write of the pause may still be on its way. For the same
 reason, a pause with a write that got no answer is left to run out.
 
-Both sides poll, since a watch for each run would use up the calls that a node serves at once.
+A node tells a run when a pause is asked for. During the pause both sides poll, since no node sees the end of a step or
+the death of a program.
 """
 
 from __future__ import annotations
@@ -29,16 +30,16 @@ from tallystick._model.events import LeaseEvent
 from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency
 from tallystick._model.owned_names import pause_request, prefix_of_pauses
-from tallystick._rpc.watch import watch
+from tallystick._rpc.watch import follow, watch
 from tallystick._shared.calls import ClientCalls
-from tallystick.errors import Compacted, Conflict, Reason, StaleOwner, TallystickError
+from tallystick.errors import Compacted, Conflict, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.lease import DEFAULT_TTL_S, ManagedLease
 from tallystick.leases.write_epoch import PauseGate, Upkeep, WriteEpoch
 from tallystick.runs.lease import holder_name, place_of
-from tallystick.v1 import common_pb2, lease_pb2, state_pb2
+from tallystick.v1 import common_pb2, lease_pb2, state_pb2, workflow_pb2
 
 POLL_S: Final = 1.0
-"""Interval at which a run checks whether a pause is asked for."""
+"""Time after which a run begins to watch for a pause, so short runs never do. It polls older nodes this often."""
 
 _WAITING_POLL_S: Final = 0.1
 """The interval while one side waits for the other."""
@@ -76,6 +77,14 @@ class PauseLeases:
         )
         self.calls.session.saw(found.header.revision)
         return convert.lease_info(found.lease)
+
+    async def wait_until_asked(self) -> None:
+        """Return once a pause is asked for. An older node raises `Refused`."""
+        request = workflow_pb2.WatchPauseRequest(agent=self.asked)
+        stream = follow(self.calls, lambda node: node.workflows.WatchPause, request, workflow_pb2.WatchPauseResponse)
+        async with aclosing(stream) as news:
+            while not (await anext(news)).is_asked:
+                pass
 
     async def was_released(self, request: LeaseInfo, now: LeaseInfo) -> bool:
         """Return whether the request for a pause that is over was released by its holder, and did not run out."""
@@ -229,9 +238,15 @@ class PauseGrants:
             await asyncio.wait((polling,))
 
     async def _poll(self, gate: PauseGate) -> None:
+        can_watch = True
         while True:
             await asyncio.sleep(POLL_S if gate.is_open else _WAITING_POLL_S)
             try:
+                if can_watch and gate.is_open:
+                    try:
+                        await self._leases.wait_until_asked()
+                    except Refused:
+                        can_watch = False
                 await self._check(gate)
             except TallystickError:  # without an answer, a paused run stays paused
                 if self._leases.calls.closed:

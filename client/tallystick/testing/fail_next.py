@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from tallystick import Client
 
 _CLIENTS: Final = "clients"
-_NOT_COUNTED: Final = frozenset({"Status", "RenewLease", "RenewLeases", "Presence"})
+_NOT_COUNTED: Final = frozenset({"Status", "RenewLease", "RenewLeases", "Presence", "WatchPause"})
 """Methods that a client calls in the background, at times that a test can't choose."""
 _NOT_SENT: Final = "fail_next dropped the request"
 _NOT_ANSWERED: Final = "fail_next dropped the answer"

@@ -24,23 +24,23 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19tallystick/v1/calls.proto\x12\rtallystick.v1\"q\n\x0c\x43\x61llsRequest\x12\"\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x13.tallystick.v1.Call\x12\x11\n\tcancelled\x18\x02 \x03(\x04\x12\x14\n\x0cwants_frames\x18\x03 \x01(\x08\x12\x14\n\x0cwants_socket\x18\x04 \x01(\x08\"G\n\x04\x43\x61ll\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x04 \x01(\r\"{\n\rCallsResponse\x12*\n\x07results\x18\x01 \x03(\x0b\x32\x19.tallystick.v1.CallResult\x12\x0f\n\x07\x63losing\x18\x02 \x01(\x08\x12-\n\x06\x66rames\x18\x03 \x01(\x0b\x32\x1d.tallystick.v1.FramesEndpoint\"1\n\x0e\x46ramesEndpoint\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0e\n\x06ticket\x18\x02 \x01(\x0c\"q\n\nCallResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x10\n\x08response\x18\x02 \x01(\x0c\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\x0e\n\x06status\x18\x04 \x01(\r\x12\x0f\n\x07message\x18\x05 \x01(\t\x12\x16\n\x0estatus_details\x18\x06 \x01(\x0c\x32U\n\x0b\x43\x61llService\x12\x46\n\x05\x43\x61lls\x12\x1b.tallystick.v1.CallsRequest\x1a\x1c.tallystick.v1.CallsResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19tallystick/v1/calls.proto\x12\rtallystick.v1\"\x82\x01\n\x0c\x43\x61llsRequest\x12\"\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x13.tallystick.v1.Call\x12\x11\n\tcancelled\x18\x02 \x03(\x04\x12\x14\n\x0cwants_frames\x18\x03 \x01(\x08\x12\x14\n\x0cwants_socket\x18\x04 \x01(\x08\x12\x0f\n\x07resumed\x18\x05 \x03(\x04\"Z\n\x04\x43\x61ll\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x04 \x01(\r\x12\x11\n\tis_stream\x18\x05 \x01(\x08\"{\n\rCallsResponse\x12*\n\x07results\x18\x01 \x03(\x0b\x32\x19.tallystick.v1.CallResult\x12\x0f\n\x07\x63losing\x18\x02 \x01(\x08\x12-\n\x06\x66rames\x18\x03 \x01(\x0b\x32\x1d.tallystick.v1.FramesEndpoint\"1\n\x0e\x46ramesEndpoint\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0e\n\x06ticket\x18\x02 \x01(\x0c\"q\n\nCallResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x10\n\x08response\x18\x02 \x01(\x0c\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\x0e\n\x06status\x18\x04 \x01(\r\x12\x0f\n\x07message\x18\x05 \x01(\t\x12\x16\n\x0estatus_details\x18\x06 \x01(\x0c\x32U\n\x0b\x43\x61llService\x12\x46\n\x05\x43\x61lls\x12\x1b.tallystick.v1.CallsRequest\x1a\x1c.tallystick.v1.CallsResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tallystick.v1.calls_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CALLSREQUEST']._serialized_start=44
-  _globals['_CALLSREQUEST']._serialized_end=157
-  _globals['_CALL']._serialized_start=159
-  _globals['_CALL']._serialized_end=230
-  _globals['_CALLSRESPONSE']._serialized_start=232
-  _globals['_CALLSRESPONSE']._serialized_end=355
-  _globals['_FRAMESENDPOINT']._serialized_start=357
-  _globals['_FRAMESENDPOINT']._serialized_end=406
-  _globals['_CALLRESULT']._serialized_start=408
-  _globals['_CALLRESULT']._serialized_end=521
-  _globals['_CALLSERVICE']._serialized_start=523
-  _globals['_CALLSERVICE']._serialized_end=608
+  _globals['_CALLSREQUEST']._serialized_start=45
+  _globals['_CALLSREQUEST']._serialized_end=175
+  _globals['_CALL']._serialized_start=177
+  _globals['_CALL']._serialized_end=267
+  _globals['_CALLSRESPONSE']._serialized_start=269
+  _globals['_CALLSRESPONSE']._serialized_end=392
+  _globals['_FRAMESENDPOINT']._serialized_start=394
+  _globals['_FRAMESENDPOINT']._serialized_end=443
+  _globals['_CALLRESULT']._serialized_start=445
+  _globals['_CALLRESULT']._serialized_end=558
+  _globals['_CALLSERVICE']._serialized_start=560
+  _globals['_CALLSERVICE']._serialized_end=645
 # @@protoc_insertion_point(module_scope)

@@ -26,6 +26,7 @@ class CallsRequest(_message.Message):
     CANCELLED_FIELD_NUMBER: _builtins.int
     WANTS_FRAMES_FIELD_NUMBER: _builtins.int
     WANTS_SOCKET_FIELD_NUMBER: _builtins.int
+    RESUMED_FIELD_NUMBER: _builtins.int
     wants_frames: _builtins.bool
     """request `frames`; the node returns it if it has such a port"""
     wants_socket: _builtins.bool
@@ -36,6 +37,10 @@ class CallsRequest(_message.Message):
     def cancelled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """ids of calls that the client no longer waits for"""
 
+    @_builtins.property
+    def resumed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """ids of streams whose next message the client waits for"""
+
     def __init__(
         self,
         *,
@@ -43,10 +48,11 @@ class CallsRequest(_message.Message):
         cancelled: _abc.Iterable[_builtins.int] | None = ...,
         wants_frames: _builtins.bool = ...,
         wants_socket: _builtins.bool = ...,
+        resumed: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "cancelled", b"cancelled", "wants_frames", b"wants_frames", "wants_socket", b"wants_socket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "cancelled", b"cancelled", "resumed", b"resumed", "wants_frames", b"wants_frames", "wants_socket", b"wants_socket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -60,6 +66,7 @@ class Call(_message.Message):
     METHOD_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    IS_STREAM_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """unique on this stream"""
     method: _builtins.str
@@ -68,6 +75,8 @@ class Call(_message.Message):
     """the method's request message, at most 256 KiB"""
     timeout_ms: _builtins.int
     """counted from when the node reads the call"""
+    is_stream: _builtins.bool
+    """the method returns a stream, which has no timeout"""
     def __init__(
         self,
         *,
@@ -75,10 +84,11 @@ class Call(_message.Message):
         method: _builtins.str = ...,
         request: _builtins.bytes = ...,
         timeout_ms: _builtins.int = ...,
+        is_stream: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "method", b"method", "request", b"request", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_stream", b"is_stream", "method", b"method", "request", b"request", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -34,6 +34,10 @@ class CallServiceStub(object):
     client sends the ticket, the node replies with an empty message, and calls may follow, with the permissions of the
     stream. The client closes the connection and the stream together. The node of a store in a folder has a second Unix
     socket for this connection (`wants_socket`).
+
+    The streams that wait (FollowRun, WatchInbox, WatchPause and Watch) can be calls too. A node that cannot carry one
+    answers UNIMPLEMENTED. Such a call gets one result at first, and one more each time that it is named in `resumed`. A
+    result with a status ends it; the status of a regular end is UNAVAILABLE.
     """
 
     def __init__(self, channel):
@@ -58,6 +62,10 @@ class CallServiceServicer(object):
     client sends the ticket, the node replies with an empty message, and calls may follow, with the permissions of the
     stream. The client closes the connection and the stream together. The node of a store in a folder has a second Unix
     socket for this connection (`wants_socket`).
+
+    The streams that wait (FollowRun, WatchInbox, WatchPause and Watch) can be calls too. A node that cannot carry one
+    answers UNIMPLEMENTED. Such a call gets one result at first, and one more each time that it is named in `resumed`. A
+    result with a status ends it; the status of a regular end is UNAVAILABLE.
     """
 
     def Calls(self, request_iterator, context):
@@ -91,6 +99,10 @@ class CallService(object):
     client sends the ticket, the node replies with an empty message, and calls may follow, with the permissions of the
     stream. The client closes the connection and the stream together. The node of a store in a folder has a second Unix
     socket for this connection (`wants_socket`).
+
+    The streams that wait (FollowRun, WatchInbox, WatchPause and Watch) can be calls too. A node that cannot carry one
+    answers UNIMPLEMENTED. Such a call gets one result at first, and one more each time that it is named in `resumed`. A
+    result with a status ends it; the status of a regular end is UNAVAILABLE.
     """
 
     @staticmethod

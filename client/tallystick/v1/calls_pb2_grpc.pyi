@@ -35,6 +35,10 @@ class CallServiceStub:
     client sends the ticket, the node replies with an empty message, and calls may follow, with the permissions of the
     stream. The client closes the connection and the stream together. The node of a store in a folder has a second Unix
     socket for this connection (`wants_socket`).
+
+    The streams that wait (FollowRun, WatchInbox, WatchPause and Watch) can be calls too. A node that cannot carry one
+    answers UNIMPLEMENTED. Such a call gets one result at first, and one more each time that it is named in `resumed`. A
+    result with a status ends it; the status of a regular end is UNAVAILABLE.
     """
 
     @_typing.overload
@@ -53,6 +57,10 @@ class CallServiceAsyncStub(CallServiceStub):
     client sends the ticket, the node replies with an empty message, and calls may follow, with the permissions of the
     stream. The client closes the connection and the stream together. The node of a store in a folder has a second Unix
     socket for this connection (`wants_socket`).
+
+    The streams that wait (FollowRun, WatchInbox, WatchPause and Watch) can be calls too. A node that cannot carry one
+    answers UNIMPLEMENTED. Such a call gets one result at first, and one more each time that it is named in `resumed`. A
+    result with a status ends it; the status of a regular end is UNAVAILABLE.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -67,6 +75,10 @@ class CallServiceServicer(metaclass=_abc_1.ABCMeta):
     client sends the ticket, the node replies with an empty message, and calls may follow, with the permissions of the
     stream. The client closes the connection and the stream together. The node of a store in a folder has a second Unix
     socket for this connection (`wants_socket`).
+
+    The streams that wait (FollowRun, WatchInbox, WatchPause and Watch) can be calls too. A node that cannot carry one
+    answers UNIMPLEMENTED. Such a call gets one result at first, and one more each time that it is named in `resumed`. A
+    result with a status ends it; the status of a regular end is UNAVAILABLE.
     """
 
     @_abc_1.abstractmethod

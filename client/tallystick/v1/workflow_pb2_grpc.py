@@ -46,6 +46,11 @@ class WorkflowServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.RunRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_workflow__pb2.RunResponse.FromString,
                 _registered_method=True)
+        self.GetRuns = channel.unary_unary(
+                '/tallystick.v1.WorkflowService/GetRuns',
+                request_serializer=tallystick_dot_v1_dot_workflow__pb2.GetRunsRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_workflow__pb2.GetRunsResponse.FromString,
+                _registered_method=True)
         self.ListRuns = channel.unary_unary(
                 '/tallystick.v1.WorkflowService/ListRuns',
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.ListRunsRequest.SerializeToString,
@@ -111,6 +116,11 @@ class WorkflowServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.WatchInboxRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_workflow__pb2.WatchInboxResponse.FromString,
                 _registered_method=True)
+        self.WatchPause = channel.unary_stream(
+                '/tallystick.v1.WorkflowService/WatchPause',
+                request_serializer=tallystick_dot_v1_dot_workflow__pb2.WatchPauseRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_workflow__pb2.WatchPauseResponse.FromString,
+                _registered_method=True)
         self.TakeMessage = channel.unary_unary(
                 '/tallystick.v1.WorkflowService/TakeMessage',
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.TakeMessageRequest.SerializeToString,
@@ -141,6 +151,12 @@ class WorkflowServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetRun(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetRuns(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -232,6 +248,13 @@ class WorkflowServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def WatchPause(self, request, context):
+        """Says when a pause of an agent is asked for.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def TakeMessage(self, request, context):
         """Takes the first message, if there is one, and stores it as the result of a step in the same entry.
         """
@@ -264,6 +287,11 @@ def add_WorkflowServiceServicer_to_server(servicer, server):
                     servicer.GetRun,
                     request_deserializer=tallystick_dot_v1_dot_workflow__pb2.RunRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_workflow__pb2.RunResponse.SerializeToString,
+            ),
+            'GetRuns': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetRuns,
+                    request_deserializer=tallystick_dot_v1_dot_workflow__pb2.GetRunsRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_workflow__pb2.GetRunsResponse.SerializeToString,
             ),
             'ListRuns': grpc.unary_unary_rpc_method_handler(
                     servicer.ListRuns,
@@ -329,6 +357,11 @@ def add_WorkflowServiceServicer_to_server(servicer, server):
                     servicer.WatchInbox,
                     request_deserializer=tallystick_dot_v1_dot_workflow__pb2.WatchInboxRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_workflow__pb2.WatchInboxResponse.SerializeToString,
+            ),
+            'WatchPause': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchPause,
+                    request_deserializer=tallystick_dot_v1_dot_workflow__pb2.WatchPauseRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_workflow__pb2.WatchPauseResponse.SerializeToString,
             ),
             'TakeMessage': grpc.unary_unary_rpc_method_handler(
                     servicer.TakeMessage,
@@ -402,6 +435,33 @@ class WorkflowService(object):
             '/tallystick.v1.WorkflowService/GetRun',
             tallystick_dot_v1_dot_workflow__pb2.RunRequest.SerializeToString,
             tallystick_dot_v1_dot_workflow__pb2.RunResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetRuns(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.WorkflowService/GetRuns',
+            tallystick_dot_v1_dot_workflow__pb2.GetRunsRequest.SerializeToString,
+            tallystick_dot_v1_dot_workflow__pb2.GetRunsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -753,6 +813,33 @@ class WorkflowService(object):
             '/tallystick.v1.WorkflowService/WatchInbox',
             tallystick_dot_v1_dot_workflow__pb2.WatchInboxRequest.SerializeToString,
             tallystick_dot_v1_dot_workflow__pb2.WatchInboxResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchPause(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/tallystick.v1.WorkflowService/WatchPause',
+            tallystick_dot_v1_dot_workflow__pb2.WatchPauseRequest.SerializeToString,
+            tallystick_dot_v1_dot_workflow__pb2.WatchPauseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -38,6 +38,7 @@ class WorkflowServiceStub:
     StartRun: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.StartRunRequest, _workflow_pb2.RunResponse]
     """A request with the id of a run returns that run; with other arguments it is refused as KEY_REUSED."""
     GetRun: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.RunRequest, _workflow_pb2.RunResponse]
+    GetRuns: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.GetRunsRequest, _workflow_pb2.GetRunsResponse]
     ListRuns: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.ListRunsRequest, _workflow_pb2.ListRunsResponse]
     FollowRun: _grpc.UnaryStreamMultiCallable[_workflow_pb2.FollowRunRequest, _workflow_pb2.FollowRunResponse]
     """Sends the run whenever it changes, with its output if that is wanted, until the run has ended."""
@@ -61,6 +62,8 @@ class WorkflowServiceStub:
     AddOutput: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.AddOutputRequest, _workflow_pb2.AddOutputResponse]
     WatchInbox: _grpc.UnaryStreamMultiCallable[_workflow_pb2.WatchInboxRequest, _workflow_pb2.WatchInboxResponse]
     """Says when an inbox has a message."""
+    WatchPause: _grpc.UnaryStreamMultiCallable[_workflow_pb2.WatchPauseRequest, _workflow_pb2.WatchPauseResponse]
+    """Says when a pause of an agent is asked for."""
     TakeMessage: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.TakeMessageRequest, _workflow_pb2.TakeMessageResponse]
     """Takes the first message, if there is one, and stores it as the result of a step in the same entry."""
     SuspendRun: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.SuspendRunRequest, _workflow_pb2.RunResponse]
@@ -77,6 +80,7 @@ class WorkflowServiceAsyncStub(WorkflowServiceStub):
     StartRun: _aio.UnaryUnaryMultiCallable[_workflow_pb2.StartRunRequest, _workflow_pb2.RunResponse]  # type: ignore[assignment]
     """A request with the id of a run returns that run; with other arguments it is refused as KEY_REUSED."""
     GetRun: _aio.UnaryUnaryMultiCallable[_workflow_pb2.RunRequest, _workflow_pb2.RunResponse]  # type: ignore[assignment]
+    GetRuns: _aio.UnaryUnaryMultiCallable[_workflow_pb2.GetRunsRequest, _workflow_pb2.GetRunsResponse]  # type: ignore[assignment]
     ListRuns: _aio.UnaryUnaryMultiCallable[_workflow_pb2.ListRunsRequest, _workflow_pb2.ListRunsResponse]  # type: ignore[assignment]
     FollowRun: _aio.UnaryStreamMultiCallable[_workflow_pb2.FollowRunRequest, _workflow_pb2.FollowRunResponse]  # type: ignore[assignment]
     """Sends the run whenever it changes, with its output if that is wanted, until the run has ended."""
@@ -100,6 +104,8 @@ class WorkflowServiceAsyncStub(WorkflowServiceStub):
     AddOutput: _aio.UnaryUnaryMultiCallable[_workflow_pb2.AddOutputRequest, _workflow_pb2.AddOutputResponse]  # type: ignore[assignment]
     WatchInbox: _aio.UnaryStreamMultiCallable[_workflow_pb2.WatchInboxRequest, _workflow_pb2.WatchInboxResponse]  # type: ignore[assignment]
     """Says when an inbox has a message."""
+    WatchPause: _aio.UnaryStreamMultiCallable[_workflow_pb2.WatchPauseRequest, _workflow_pb2.WatchPauseResponse]  # type: ignore[assignment]
+    """Says when a pause of an agent is asked for."""
     TakeMessage: _aio.UnaryUnaryMultiCallable[_workflow_pb2.TakeMessageRequest, _workflow_pb2.TakeMessageResponse]  # type: ignore[assignment]
     """Takes the first message, if there is one, and stores it as the result of a step in the same entry."""
     SuspendRun: _aio.UnaryUnaryMultiCallable[_workflow_pb2.SuspendRunRequest, _workflow_pb2.RunResponse]  # type: ignore[assignment]
@@ -125,6 +131,13 @@ class WorkflowServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _workflow_pb2.RunRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_workflow_pb2.RunResponse, _abc.Awaitable[_workflow_pb2.RunResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def GetRuns(
+        self,
+        request: _workflow_pb2.GetRunsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_workflow_pb2.GetRunsResponse, _abc.Awaitable[_workflow_pb2.GetRunsResponse]]: ...
 
     @_abc_1.abstractmethod
     def ListRuns(
@@ -226,6 +239,14 @@ class WorkflowServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_workflow_pb2.WatchInboxResponse], _abc.AsyncIterator[_workflow_pb2.WatchInboxResponse]]:
         """Says when an inbox has a message."""
+
+    @_abc_1.abstractmethod
+    def WatchPause(
+        self,
+        request: _workflow_pb2.WatchPauseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_workflow_pb2.WatchPauseResponse], _abc.AsyncIterator[_workflow_pb2.WatchPauseResponse]]:
+        """Says when a pause of an agent is asked for."""
 
     @_abc_1.abstractmethod
     def TakeMessage(

@@ -247,33 +247,32 @@ class RunHandle(Generic[ResultT]):
         return self._store.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)
 
     async def _ended(self) -> workflow_pb2.RunInfo:
-        request = workflow_pb2.FollowRunRequest(agent=self._store.ref(self._agent), id=self._id)
-        async with aclosing(self._follow(request)) as responses:
-            while not ((response := await anext(responses)).is_last or await self._ends_wait(response.run)):
-                pass
-        return response.run
-
-    async def _ends_wait(self, _run: workflow_pb2.RunInfo) -> bool:
-        """Return whether `result` is to stop waiting for a run that has not ended."""
-        return False
+        return await self._store.ended(self._agent, self._id)
 
     async def _has_yielded(self, _run: workflow_pb2.RunInfo, _seq: int, /) -> None:
         """Take note that `output` has yielded all events up to a seq. It is also called when the status changes."""
 
     async def _waited(self, timeout_s: float | None) -> JSON:
-        looking = asyncio.create_task(self._warn_if_unserved())
+        looking: list[asyncio.Task[None] | asyncio.TimerHandle] = []
+
+        async def look() -> None:
+            async with self._store.calls.looking_for_workers:
+                await self._warn_if_unserved()
+
+        loop = asyncio.get_running_loop()
+        looking.append(loop.call_later(2 * UNSERVED_S, lambda: looking.append(loop.create_task(look()))))
         try:
             async with asyncio.timeout(timeout_s):
                 run = await self._ended()
         except TimeoutError:
-            run = (await self._store.get(self._agent, self._id)).run
+            run = await self._store.get_with_others(self._agent, self._id)
         finally:
-            looking.cancel()
+            for each in looking:
+                each.cancel()
         return await self._outcome(run)
 
     async def _warn_if_unserved(self) -> None:
-        """Look once, after some seconds, whether the run or the first one that holds it up lacks a worker."""
-        await asyncio.sleep(2 * UNSERVED_S)
+        """Look whether the run or the first one that holds it up lacks a worker."""
         with suppress(TallystickError):
             found = await self._store.get(self._agent, self._id, is_brief=True)
             for awaited in found.run.awaited[:1]:
@@ -287,11 +286,11 @@ class RunHandle(Generic[ResultT]):
                 )
 
     async def _awaited(self, execution: Execution, wait: Wait) -> JSON:
-        run = (await self._store.get(self._agent, self._id)).run
+        run = await self._store.get_with_others(self._agent, self._id)
         if not STATUSES[run.status].has_ended:
             execution.check_other_agent(self._agent)
             ended = await execution.waits.waiting(replace(wait, run=run.number), self._ended)
-            run = ended or (await self._store.get(self._agent, self._id)).run
+            run = ended or await self._store.get_with_others(self._agent, self._id)
         if await execution.waits.is_late(wait, run.ended_unix_ms):
             raise TimeoutError(f"run {self._id!r} of agent {self._agent!r} has ended only after the timeout")
         return await self._outcome(run)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import math
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -16,12 +17,12 @@ from tallystick._model.log import Consistency
 from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import without_shape
 from tallystick._model.step_names import prefix_of_delays
-from tallystick._rpc.calls import AnswerT, AttemptError, RequestT
-from tallystick._rpc.older_nodes import needs_upgraded_nodes
-from tallystick._rpc.retry import Retry
-from tallystick._rpc.watch import read_watch
+from tallystick._rpc.call_limits import RUNS_READ
+from tallystick._rpc.calls import AnswerT, RequestT
+from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
+from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
-from tallystick.errors import Denied, Invalid, NotFound, Reason, Refused
+from tallystick.errors import Denied, Invalid, NotFound, Reason, Refused, Unavailable
 from tallystick.payloads.payloads import Payloads
 from tallystick.runs.identity import NOTE
 from tallystick.runs.large_results import LargeResults
@@ -69,6 +70,7 @@ class WorkflowStore:
         self.actor: Final = actor
         payloads = Payloads(calls, namespace=namespace, actor=actor, consistency=Consistency.LINEARIZABLE)
         self.values: Final = LargeResults(payloads, calls.guard if has_secrets else None)
+        self._to_read: dict[asyncio.Future[workflow_pb2.RunInfo | None], tuple[str, str]] = {}
 
     @property
     def questions(self) -> Questions:
@@ -114,23 +116,12 @@ class WorkflowStore:
         response_type: type[AnswerT],
     ) -> AsyncGenerator[AnswerT, None]:
         """Yield the messages of a stream. If its node fails, `request` is sent to another, as it is by then."""
-        calls, retry = self.calls, None
         with needs_upgraded_nodes("a workflow"):
-            while True:
-                calls.check_open()
-                endpoint = calls.endpoints.for_leader(calls.runtime.clock())  # A follower applies a commit later.
-                stream = read_watch(calls, endpoint, lambda node: method(node.workflows), request, response_type)
-                try:
-                    async with aclosing(stream) as responses:
-                        async for response in responses:
-                            retry = None
-                            endpoint.succeeded()
-                            calls.session.saw_header(response.header)
-                            yield response
-                except AttemptError as attempt:
-                    calls.failed(endpoint, attempt.failure)
-                    retry = retry or Retry(math.inf, calls.runtime.rng)
-                    await asyncio.sleep(retry.after(attempt.failure, calls.runtime.clock()))
+            async with aclosing(
+                follow(self.calls, lambda node: method(node.workflows), request, response_type)
+            ) as news:
+                async for response in news:
+                    yield response
 
     async def get(self, agent: str, run_id: str, *, is_brief: bool = False) -> workflow_pb2.RunResponse:
         request = workflow_pb2.RunRequest(agent=self.ref(agent), id=run_id, is_brief=is_brief)
@@ -140,6 +131,52 @@ class WorkflowStore:
         """Return the JSON text that identifies a run, and that with its details if it has any."""
         stored = arguments.to_store()
         return self.values.text(arguments.identity), self.values.text(stored) if arguments.details else b""
+
+    async def get_many(self, names: Sequence[tuple[str, str]]) -> AsyncGenerator[workflow_pb2.RunInfo | None, None]:
+        """Yield the runs with these agents and ids, with their results. None stands for one that `get` refuses."""
+        count = 0
+        try:
+            while count < len(names):
+                wanted = [workflow_pb2.RunName(agent=each[0], id=each[1]) for each in names[count : count + RUNS_READ]]
+                request = workflow_pb2.GetRunsRequest(namespace=self.namespace, runs=wanted)
+                for run in (await self.read(lambda stub: stub.GetRuns, request)).runs:
+                    count += 1
+                    yield run if run.number else None
+        except (Refused, Unavailable) as error:
+            if isinstance(error, Unavailable) and not needs_upgrade(error):
+                raise
+        for name in names[count:]:  # The node is older, or the refusal may concern only one of them.
+            try:
+                yield (await self.get(*name)).run
+            except Refused:
+                yield None
+
+    async def get_with_others(self, agent: str, run_id: str) -> workflow_pb2.RunInfo:
+        """Read a run with its result. The first caller in a pass of the event loop reads for all of them."""
+        own: asyncio.Future[workflow_pb2.RunInfo | None] = asyncio.get_running_loop().create_future()
+        batch, found = self._to_read, []
+        batch[own] = agent, run_id
+        if len(batch) == 1:
+            try:
+                await asyncio.sleep(0)
+                self._to_read = {}
+                if len(batch) > 1:
+                    found = [run async for run in self.get_many(list(batch.values()))]
+            finally:  # If this caller is cancelled or fails, the others read for themselves.
+                if self._to_read is batch:
+                    self._to_read = {}
+                for future, run in itertools.zip_longest(batch, found):
+                    if not future.done():
+                        future.set_result(run)
+        return await own or (await self.get(agent, run_id)).run
+
+    async def ended(self, agent: str, run_id: str) -> workflow_pb2.RunInfo:
+        """Wait for the end of a run, and return it with its result."""
+        request = workflow_pb2.FollowRunRequest(agent=self.ref(agent), id=run_id, skips_statuses=True)
+        async with aclosing(self.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)) as news:
+            while not (response := await anext(news)).is_last:
+                pass
+        return response.run
 
     async def start(self, request: workflow_pb2.StartRunRequest, arguments: Arguments) -> workflow_pb2.RunResponse:
         return await self.start_with_texts(request, *self.texts_of(arguments))

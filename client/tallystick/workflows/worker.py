@@ -346,6 +346,13 @@ class _RunHere(RunHandle[JSON]):
         self._steps, self._polled = log.agent.steps, ""
         self.ended_by = ""
 
+    async def _ended(self) -> workflow_pb2.RunInfo:
+        request = workflow_pb2.FollowRunRequest(agent=self._store.ref(self._agent), id=self._id)
+        async with aclosing(self._follow(request)) as responses:
+            while not ((response := await anext(responses)).is_last or await self._ends_wait(response.run)):
+                pass
+        return response.run
+
     async def _ends_wait(self, run: workflow_pb2.RunInfo) -> bool:
         if run.status != workflow_pb2.RUN_STATUS_WAITING:
             return False

@@ -4,6 +4,8 @@ A call runs in a task of its own, so that a slow one does not delay others. The 
 their calls that arrive in one pass of the event loop, from all connections, are handled as a group. Appends become one
 proposal, and reads of newest states wait once for a confirmation from the leader. So a call costs about the same
 whether one client makes many calls or many clients make one each.
+
+Streams that wait can share the connection too. Their client asks for each message, so a slow reader delays no other.
 """
 
 from __future__ import annotations
@@ -11,9 +13,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, cast
 
 import grpc
@@ -40,6 +43,12 @@ _LOG_EVERY_S: Final = 60.0
 _ALWAYS_SERVED: Final = ("/grpc.health.v1.Health/", "/tallystick.v1.ClusterService/", "/tallystick.v1.CallService/")
 """Health checks and calls about the node itself are never refused, so that a busy node does not seem to be down."""
 
+_WORKFLOWS: Final = "/tallystick.v1.WorkflowService/"
+_OF_WORKERS: Final = frozenset(f"{_WORKFLOWS}{name}" for name in ("WatchWork", "WatchInbox", "WatchPause"))
+_WAITS: Final = _OF_WORKERS | {f"{_WORKFLOWS}FollowRun"}
+"""These don't count as calls, or those who wait for runs could keep out the worker that would end their wait."""
+_SHAREABLE: Final = _WAITS | {"/tallystick.v1.StateService/Watch"}
+
 _Key: TypeAlias = tuple[str, Hashable]
 """Path of a method, and the key of its requests."""
 
@@ -59,6 +68,7 @@ class CallLimit(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # it is 
 
     A refused call gets a reason and a delay for its retry. gRPC's own limit gives neither, so it is set higher and
     applies only to extreme load. A gRPC stream counts while it is open. Of a call stream, each running call counts.
+    The streams about workflows, and all shared ones, have places of their own.
 
     Attributes:
         clients: connections with running calls.
@@ -68,6 +78,7 @@ class CallLimit(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # it is 
     def __init__(self, max_calls: int) -> None:
         self._max_calls = max_calls
         self._calls = 0
+        self._streams = Counter[tuple[bool, bool]]()
         self.clients = 0
         self.refused = 0
         self._logged_s = -math.inf
@@ -81,16 +92,32 @@ class CallLimit(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # it is 
         handler = await continuation(handler_call_details)
         if handler is None or handler_call_details.method.startswith(_ALWAYS_SERVED):
             return handler
+        task = cast("asyncio.Task[None]", asyncio.current_task())
+        if handler_call_details.method in _WAITS:
+            if (error := self.add_stream(handler_call_details.method, task, is_shared=False)) is None:
+                return handler
+            return grpc.unary_unary_rpc_method_handler(partial(self._refuse, error=error))
         if self.is_reached(handler_call_details.method):
             # The request is read before the refusal, because some clients report a reset stream as a cancelled call.
             if handler.request_streaming:
                 return grpc.stream_stream_rpc_method_handler(self._refuse)
             return grpc.unary_unary_rpc_method_handler(self._refuse)
-        task = asyncio.current_task()
-        if task is not None:
-            self.add()
-            task.add_done_callback(lambda _: self.remove())
+        self.add()
+        task.add_done_callback(lambda _: self.remove())
         return handler
+
+    def add_stream(self, method: str, task: asyncio.Task[None], *, is_shared: bool) -> Overloaded | None:
+        """Count a stream until its task ends, or return the error that refuses it."""
+        kind = (is_of_worker := method in _OF_WORKERS, is_shared)
+        most = limits.SHARED_STREAMS if is_shared else limits.WORKER_STREAMS if is_of_worker else self._max_calls
+        if self._streams[kind] < most:
+            self._streams[kind] += 1
+            task.add_done_callback(lambda _: self._streams.subtract((kind,)))
+            return None
+        if not any(kind):
+            return self.refusal()
+        self.refused += 1
+        return Overloaded(f"this node already serves {most} waits, the maximum", advice="Wait for fewer runs at once.")
 
     def is_reached(self, method: str, in_flight: int | None = None) -> bool:
         """Return whether a call of this method must be refused.
@@ -126,8 +153,8 @@ class CallLimit(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # it is 
             advice="Make fewer calls at once, or raise that setting. Each open watch counts as a call.",
         )
 
-    async def _refuse(self, _request: object, context: Context) -> NoReturn:
-        await abort(context, self.refusal())
+    async def _refuse(self, _request: object, context: Context, error: Overloaded | None = None) -> NoReturn:
+        await abort(context, error or self.refusal())
 
 
 class Methods:
@@ -137,12 +164,40 @@ class Methods:
         unary: unary methods by path.
         together: methods whose calls are handled in groups, by path.
         limit: limit of running calls on this node. Each call counts, also in a group.
+        streams: methods that write a stream of responses, by path.
     """
 
-    def __init__(self, unary: Mapping[str, Method], together: Mapping[str, Together], limit: CallLimit) -> None:
+    def __init__(
+        self,
+        unary: Mapping[str, Method],
+        together: Mapping[str, Together],
+        limit: CallLimit,
+        streams: Mapping[str, Method] | None = None,
+    ) -> None:
         self.unary = unary
+        self.streams = {path: method for path, method in (streams or {}).items() if path in _SHAREABLE}
+        self.starting = asyncio.Semaphore(limits.STREAMS_STARTED)
         self.limit = limit
         self.groups = _CallGroups(unary, together, limit)
+
+
+class _SharedStream(CallContext):
+    """The context of a stream on a connection that carries calls. `is_wanted`: its client waits for a message."""
+
+    is_shared = True
+    task: asyncio.Task[None]
+
+    def __init__(self, caller: Caller, send: Callable[[Any], None]) -> None:
+        super().__init__(caller, math.inf)
+        self._send = send
+        self.is_wanted = asyncio.Event()
+        self.is_wanted.set()
+
+    async def write(self, message: Any) -> None:
+        """Send a message once the client has asked for it."""
+        await self.is_wanted.wait()
+        self.is_wanted.clear()
+        self._send(message)
 
 
 class CallDispatch:
@@ -164,6 +219,7 @@ class CallDispatch:
         self._groups = methods.groups
         self._in_flight: dict[int, asyncio.Task[None] | Callable[[], None] | None] = {}
         """Running calls by id: their task, the function with which they leave their group, or None while they wait."""
+        self._streams: dict[int, _SharedStream] = {}
         self._small: deque[calls_pb2.CallResult | tuple[int, bytes]] = deque()
         """Results, or pairs of an id and its response, which cost less."""
         self._large: deque[tuple[int, memoryview]] = deque()
@@ -182,7 +238,7 @@ class CallDispatch:
     @property
     def is_full(self) -> bool:
         """Whether the client must read results before more of its calls are accepted."""
-        return len(self._small) >= limits.MAX_RESULTS
+        return len(self._small) + len(self._large) >= limits.MAX_RESULTS
 
     def close(self) -> None:
         """Refuse new calls."""
@@ -197,17 +253,27 @@ class CallDispatch:
                 running.cancel()
             elif running is not None:
                 running()
+        while self._streams:
+            self._streams.popitem()[1].task.cancel()
         self._small.clear()
         self._large.clear()
 
     def start(self, message: calls_pb2.CallsRequest) -> None:
         """Start the calls of a message, and cancel those that the client no longer waits for."""
+        for call_id in message.resumed:
+            if call_id in self._streams:
+                self._streams[call_id].is_wanted.set()
+            else:
+                self.fail(call_id, Unavailable("the stream has ended"))
         for call_id in message.cancelled:
             self._cancel(call_id)
         now_s, is_long_enough = self._loop.time(), limits.TOGETHER_FROM_S * 1000
         for sent in message.calls:
             call = self._admit(sent, now_s)
             if call is None:
+                continue
+            if sent.is_stream:
+                self._open(call)
                 continue
             if not self._in_flight:
                 self._limit.clients += 1
@@ -218,6 +284,9 @@ class CallDispatch:
                 self.run_alone(call)
             else:
                 self._groups.add(key, self, call)
+        for call_id in message.cancelled:  # Only now, since the same message may have opened the stream.
+            if call_id in self._streams:
+                self._streams.pop(call_id).task.cancel()
 
     def next_message(self) -> calls_pb2.CallsResponse:
         """Return a message with small results, up to the limit, and a part of each large one."""
@@ -248,14 +317,14 @@ class CallDispatch:
 
     def _admit(self, call: calls_pb2.Call, now_s: float) -> Call | None:
         """Decode a call, or refuse it and return None."""
-        method = self._methods.unary.get(call.method)
+        method = (self._methods.streams if call.is_stream else self._methods.unary).get(call.method)
         if method is None:
             self._put(calls_pb2.CallResult(id=call.id, status=grpc.StatusCode.UNIMPLEMENTED.value[0]))
         elif self._is_closing:
             self.fail(call.id, Unavailable("this node is stopping", reason=Reason.STOPPING))
-        elif call.id in self._in_flight:
+        elif call.id in self._in_flight or call.id in self._streams:
             self.fail(call.id, Invalid(f"two calls have the id {call.id}"))
-        elif self._limit.is_reached(call.method, len(self._in_flight)):
+        elif not call.is_stream and self._limit.is_reached(call.method, len(self._in_flight)):
             self.fail(call.id, self._limit.refusal())
         else:
             try:
@@ -274,6 +343,29 @@ class CallDispatch:
         elif isinstance(running, asyncio.Task):
             running.cancel()
 
+    def _open(self, call: Call) -> None:
+        method = self._methods.streams[call.path]
+        stream = _SharedStream(self.caller, lambda message: self._respond(call.id, method.serialize(message)))
+
+        async def serve() -> None:
+            async with self._methods.starting:
+                await asyncio.sleep(0)
+            try:
+                await method.handle(call.request, stream)
+            except grpc.aio.AbortError:
+                await stream.is_wanted.wait()
+                stream.is_wanted.clear()
+                self._put_status(call.id, *stream.status)
+
+        def on_end(_: object) -> None:
+            if self._streams.get(call.id) is stream and self._streams.pop(call.id).is_wanted.is_set():
+                self.fail(call.id, refusal or Unavailable("the stream has ended"))
+
+        self._streams[call.id], stream.task = stream, self._loop.create_task(serve())
+        stream.task.add_done_callback(on_end)
+        if refusal := self._limit.add_stream(call.path, stream.task, is_shared=True):
+            stream.task.cancel()
+
     # For `_CallGroups`
 
     def is_awaited(self, call_id: int) -> bool:
@@ -291,8 +383,10 @@ class CallDispatch:
 
     def answer(self, call_id: int, response: bytes) -> None:
         """Send a response, unless the connection has ended."""
-        if call_id not in self._in_flight:
-            return
+        if call_id in self._in_flight:
+            self._respond(call_id, response)
+
+    def _respond(self, call_id: int, response: bytes) -> None:
         if len(response) > limits.PART_BYTES:
             self._large.append((call_id, memoryview(response)))
             self._on_results()
@@ -301,7 +395,9 @@ class CallDispatch:
 
     def fail(self, call_id: int, error: TallystickError) -> None:
         """Send an error."""
-        status, message, details = status_of(error)
+        self._put_status(call_id, *status_of(error))
+
+    def _put_status(self, call_id: int, status: int, message: str, details: bytes) -> None:
         self._put(calls_pb2.CallResult(id=call_id, status=status, message=message, status_details=details))
 
     async def _handle(self, call: Call) -> None:
@@ -309,8 +405,7 @@ class CallDispatch:
         try:
             self.answer(call.id, method.serialize(await method.handle(call.request, context)))
         except grpc.aio.AbortError:
-            status, message, details = context.status
-            self._put(calls_pb2.CallResult(id=call.id, status=status, message=message, status_details=details))
+            self._put_status(call.id, *context.status)
         except asyncio.CancelledError:
             self._end(call.id)
             self._on_results()

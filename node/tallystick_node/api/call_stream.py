@@ -271,6 +271,12 @@ class FrameCalls:
         if self._is_scheduled:
             connection.pause_reading()
             self._waiting_writable = self._loop.create_task(self._flush_later(connection))
+            self._waiting_writable.add_done_callback(self._abort_if_cancelled)
+
+    def _abort_if_cancelled(self, task: asyncio.Task[None]) -> None:
+        """Otherwise the connection would stay open, and never answer. The client repeats its calls on a new one."""
+        if task.cancelled() and self._connection is not None:
+            self._connection.abort("its writer was cancelled")
 
     async def _flush_later(self, connection: FrameConnection) -> None:
         """Continue when the client has read its responses. Until then, none of its calls are read."""

@@ -54,10 +54,12 @@ class KnownContext:
 
     Attributes:
         reason: of the error with which the call was ended, or empty.
+        is_shared: it is a stream on a connection that carries calls, where there may be thousands.
     """
 
     principal: Principal | None = None
     reason: str = ""
+    is_shared: bool = False
 
 
 class Caller:
@@ -103,7 +105,7 @@ class CallContext(KnownContext):
 
 
 class Method(NamedTuple):
-    """A unary method as gRPC's generated code registers it."""
+    """A method as gRPC's generated code registers it."""
 
     handle: Callable[[Any, Any], Awaitable[Any]]
     parse: Callable[[bytes], Any]
@@ -169,6 +171,11 @@ def read_options(options: common_pb2.ReadOptions, context: Context) -> ReadOptio
 def principal(context: object) -> Principal | None:
     """Return the caller; None only on a server without a guard."""
     return context.principal if isinstance(context, KnownContext) else None
+
+
+def is_shared(context: object) -> bool:
+    """Return whether a stream is one of those on a connection that carries calls."""
+    return isinstance(context, KnownContext) and context.is_shared
 
 
 def permissions(context: Context) -> Permissions | None:

@@ -17,5 +17,11 @@ MAX_RESULTS: Final = 4096
 """Unsent results of a client; beyond it, no more calls are read from that client."""
 TOGETHER_FROM_S: Final = 0.5
 """A call with less time left is handled alone, since its deadline would end the others' wait."""
+SHARED_STREAMS: Final = 50_000
+"""Waits and readers on the call connections of all clients. The streams of workers have as many places of their own."""
+WORKER_STREAMS: Final = 5000
+"""gRPC streams of workers. They don't count towards `max_concurrent_calls`."""
+STREAMS_STARTED: Final = 64
+"""Shared streams that start in one pass of the event loop, so that thousands of them don't delay heartbeats."""
 END_S: Final = 1.0
 """Time that a stopping node waits for cancelled streams."""

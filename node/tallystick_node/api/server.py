@@ -82,7 +82,8 @@ class ClientServer:
         self._health = HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         self._port = CallPort(host.random_bytes)
-        self._calls = CallServicer(Methods(guarded.unary, guarded.together(together), limit), self._port, guard)
+        methods = Methods(guarded.unary, guarded.together(together), limit, guarded.streams)
+        self._calls = CallServicer(methods, self._port, guard)
         calls_pb2_grpc.add_CallServiceServicer_to_server(self._calls, self._server)
         calls_name = calls_pb2.DESCRIPTOR.services_by_name["CallService"].full_name
         self._services = (*guarded.services, calls_name, health.SERVICE_NAME, reflection.SERVICE_NAME)

@@ -12,6 +12,7 @@ from typing import Final, TypeVar
 
 from tallystick._model.owned_names import pause_request
 from tallystick._model.step_names import prefix_of_delays
+from tallystick._rpc.call_limits import CUT_OFF_S, RUNS_READ
 from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner, Unavailable
 from tallystick.v1 import common_pb2, workflow_pb2_grpc
 from tallystick.v1 import workflow_pb2 as pb
@@ -40,6 +41,8 @@ log = logging.getLogger(__name__)
 
 _OUTPUT_EVENTS: Final = 1000
 _REPLY_BYTES: Final = 1024 * 1024
+_SHARED_OUTPUT_BYTES: Final = 64 * 1024
+"""Each of thousands of slow readers keeps a message of this size on the node, and one in its client."""
 _AWAITED_SHOWN: Final = 100
 _HOLDERS: Final = 1000
 _FIRED_AT_ONCE: Final = 100
@@ -62,6 +65,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         super().__init__(log, reads, headers)
         self._rows = reads.workflows
         self._changes = changes
+        changes.is_cut_off = lambda: headers.make().age_ms >= CUT_OFF_S * 1000
         self._callers = Counter[int]()
         """The open streams of callers of `Agent.run`, by the numbers of their runs."""
 
@@ -112,6 +116,19 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         return self._response(self._find(target, request.id), () if request.is_brief else tuple(Text))
 
     @calls.unary
+    async def GetRuns(self, request: pb.GetRunsRequest, context: Context) -> pb.GetRunsResponse:
+        checks.check_count("runs", len(request.runs), RUNS_READ)
+        await self._log.catch_up(calls.timeout_s(context))
+        response, left_bytes = pb.GetRunsResponse(header=self._headers.make()), _REPLY_BYTES
+        for name in request.runs:
+            records.check_agent(target := Target(request.namespace, name.agent))
+            run = self._read(partial(self._rows.run, target, name.id))
+            response.runs.append(pb.RunInfo() if run is None else self._info(run, (Text.RESULT,)))
+            if (left_bytes := left_bytes - response.runs[-1].ByteSize()) < 0:
+                break
+        return response
+
+    @calls.unary
     async def ListRuns(self, request: pb.ListRunsRequest, context: Context) -> pb.ListRunsResponse:
         checks.check_name("namespace", request.namespace)
         statuses = [_member(RunStatus, each) for each in request.statuses]
@@ -131,22 +148,23 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
     async def FollowRun(self, request: pb.FollowRunRequest, context: Context) -> AsyncIterator[pb.FollowRunResponse]:
         target, after_seq = _target(request.agent), min(request.after_seq, MAX_INTEGER)
         await self._log.catch_up(calls.timeout_s(context))
-        number, status, is_quiet = self._find(target, request.id).number, None, False
-        while True:
-            run = self._find(target, request.id)
-            if run.number != number:  # Its agent was deleted, and has a new run with that id.
-                raise runs.run_not_found(target, request.id)
-            events = self._output(run, after_seq) if request.wants_output else []
+        is_shared, run = calls.is_shared(context), self._find(target, request.id)
+        number, sent, is_quiet = run.number, None, False
+        size_bytes = _SHARED_OUTPUT_BYTES if is_shared else _REPLY_BYTES
+        while run.number == number:
+            events = self._output(run, after_seq, size_bytes) if request.wants_output else []
             after_seq = events[-1].seq if events else after_seq
             is_last = run.status.has_ended and not events
-            if events or is_last or is_quiet or run.status is not status:
-                status, is_quiet = run.status, False
+            if events or is_last or is_quiet or not (request.skips_statuses or (run.status, run.claims) == sent):
+                sent, is_quiet = (run.status, run.claims), False
                 info = self._info(run, (Text.RESULT,) if is_last and not request.wants_output else ())
                 yield pb.FollowRunResponse(header=self._headers.make(), run=info, output=events, is_last=is_last)
                 if is_last:
                     return
             else:  # Only now, since the run may have changed while the message was sent.
-                is_quiet = await self._changes.wait(target[:2])
+                is_quiet = await self._changes.wait(target[:2], is_silent=is_shared and sent is not None)
+            run = self._find(target, request.id)
+        raise runs.run_not_found(target, request.id)  # Its agent was deleted, and has a new run with that id.
 
     @calls.unary
     async def CancelRun(self, request: pb.CancelRunRequest, context: Context) -> pb.RunResponse:
@@ -328,15 +346,30 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
 
     @calls.streaming
     async def WatchInbox(self, request: pb.WatchInboxRequest, context: Context) -> AsyncIterator[pb.WatchInboxResponse]:
-        target, is_quiet = _target(request.agent), True
+        target = _target(request.agent)
+        async for is_true in self._until(target, lambda: self._rows.first_message(target) is not None, context):
+            yield pb.WatchInboxResponse(header=self._headers.make(), has_message=is_true)
+
+    @calls.streaming
+    async def WatchPause(self, request: pb.WatchPauseRequest, context: Context) -> AsyncIterator[pb.WatchPauseResponse]:
+        checks.check_target(target := messages.target(request.agent))
+        async for is_true in self._until(target, partial(self._is_held, target), context):
+            yield pb.WatchPauseResponse(header=self._headers.make(), is_asked=is_true)
+
+    async def _until(self, target: Target, condition: Callable[[], bool], context: Context) -> AsyncIterator[bool]:
+        """Yield False whenever the client needs a sign of life, and finally True."""
         await self._log.catch_up(calls.timeout_s(context))
-        while self._read(lambda: self._rows.first_message(target)) is None:
+        is_quiet = True
+        while not self._read(condition):
             if is_quiet:
                 is_quiet = False
-                yield pb.WatchInboxResponse(header=self._headers.make())
+                yield False
             else:
-                is_quiet = await self._changes.wait(target[:2])
-        yield pb.WatchInboxResponse(header=self._headers.make(), has_message=True)
+                is_quiet = await self._changes.wait(target[:2], is_silent=calls.is_shared(context))
+        yield True
+
+    def _is_held(self, target: Target) -> bool:
+        return (lease := self._reads.leases.lease(target)) is not None and lease.is_held
 
     @calls.unary
     async def TakeMessage(self, request: pb.TakeMessageRequest, context: Context) -> pb.TakeMessageResponse:
@@ -449,10 +482,10 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             raise runs.run_not_found(target, run_id[:200])
         return run
 
-    def _output(self, run: RunRecord, after_seq: int) -> list[pb.OutputEvent]:
+    def _output(self, run: RunRecord, after_seq: int, size_bytes: int) -> list[pb.OutputEvent]:
         if after_seq >= run.outputs:
             return []
-        found = self._read(lambda: self._rows.output(run.number, after_seq, _OUTPUT_EVENTS, _REPLY_BYTES))
+        found = self._read(lambda: self._rows.output(run.number, after_seq, _OUTPUT_EVENTS, size_bytes))
         return [pb.OutputEvent(seq=seq, **event._asdict()) for seq, event in found]
 
     def _response(self, run: RunRecord, texts: Sequence[Text] = (), *, replayed: bool = False) -> pb.RunResponse:
@@ -472,8 +505,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         for run in claimed:
             infos.append(self._info(run, tuple(Text) if left_bytes > 0 else ()))
             asked = Target(run.namespace, pause_request(run.agent, run.target.branch))
-            pause = self._read(partial(self._reads.leases.lease, asked))
-            infos[-1].is_free_of_pause = pause is None or not pause.is_held
+            infos[-1].is_free_of_pause = not self._read(partial(self._is_held, asked))
             left_bytes -= infos[-1].ByteSize()
         return infos
 

@@ -162,7 +162,7 @@ DISK_RESERVE_BYTES = Setting("disk_reserve_bytes", integer(0, 1 << 50), _C.disk_
 WATCH_HISTORY_EVENTS = Setting("watch_history_events", integer(1, 10**12), _C.watch_history_events,
                                "Number of past events that watches can resume from.", "EVENTS")
 MAX_CONCURRENT_CALLS = Setting("max_concurrent_calls", integer(1, 100_000), _C.max_concurrent_calls,
-                               "Maximum number of concurrent calls. An open stream counts as one.", "CALLS")
+                               "Maximum number of concurrent calls. An open watch counts as one.", "CALLS")
 ARCHIVES: Setting[tuple[ArchiveSetting, ...]] = Setting(
     "archives", read_archives, (), "Archive for history that retention removes: an existing folder, or "
     "s3://BUCKET/PREFIX?endpoint=URL&region=REGION. May be repeated.", "NAME=LOCATION")

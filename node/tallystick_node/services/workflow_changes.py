@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from typing import Final, TypeAlias
 
+from tallystick._model.listings import PAUSES
 from tallystick.errors import Reason, TallystickError, Unavailable
+from tallystick_node.core.leases import LeaseEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.workflows.records import Work, WorkflowEvent
 from tallystick_node.core.workflows.runs import PassOnChanges, RunsResult
@@ -20,13 +23,15 @@ log = logging.getLogger(__name__)
 PROGRESS_S: Final = 5.0
 """A stream about workflows sends a message after this time at the latest, so that its client notices a lost node."""
 
+_WOKEN_AT_ONCE: Final = 100
+"""Streams that wake in one pass of the event loop, so that thousands of them don't delay heartbeats."""
 _SUBMIT_TIMEOUT_S: Final = 5.0
 _PASS_ON_AGAIN_S: Final = 0.5
 _EXPIRED: Final = "its lease has expired, so the worker was killed, frozen or cut off"
 _RELEASED: Final = "its lease was released, because the worker has died or given it up; see the logs of the workers"
 
 Subject: TypeAlias = tuple[str, str] | tuple[str, str, str]
-"""A namespace and an agent. For a worker, it is a namespace, a prefix of agents and a workflow."""
+"""A namespace and an agent or the lease of a pause. For a worker: a namespace, a prefix of agents and a workflow."""
 
 
 class WorkflowChanges:
@@ -36,11 +41,20 @@ class WorkflowChanges:
         self._tables = tables
         self._waiting: dict[Subject, dict[asyncio.Future[None], None]] = {}
         self._is_closed = False
+        self._to_wake = deque[asyncio.Future[None]]()
+        self._contact_check: asyncio.TimerHandle | None = None
+        self.is_cut_off: Callable[[], bool] = lambda: False
+        """Returns whether clients had better follow another node, since this one has no leader."""
         self.tables_exist: Final = asyncio.Event()
         self.has_pending: Final = asyncio.Event()
         self.on_events(())
 
     def on_events(self, events: Sequence[Event]) -> None:
+        if self._waiting:  # Runs that are no workflows have pauses too, so the tables need not exist.
+            leases = [event.target for event in events if type(event) is LeaseEvent]
+            self._wake(
+                [each[:2] for each in leases if each.agent.startswith(PAUSES)] if events else list(self._waiting)
+            )
         if not self._tables.exist or (events and not any(type(event) is WorkflowEvent for event in events)):
             return
         self.tables_exist.set()
@@ -66,8 +80,11 @@ class WorkflowChanges:
         self._is_closed = True
         self._wake(list(self._waiting))
 
-    async def wait(self, subject: Subject | Work, due_in_s: float | None = None) -> bool:
+    async def wait(self, subject: Subject | Work, due_in_s: float | None = None, *, is_silent: bool = False) -> bool:
         """Wait for a change, until something is due, or for `PROGRESS_S`. Return True in the last case.
+
+        Args:
+            is_silent: `PROGRESS_S` counts only while the node is cut off, so that an idle stream costs nothing.
 
         Raises:
             Unavailable: `STOPPING`, the node stops.
@@ -75,9 +92,14 @@ class WorkflowChanges:
         loop, began_s = asyncio.get_running_loop(), asyncio.get_running_loop().time()
         changed: asyncio.Future[None] = loop.create_future()
         subjects = _subjects_of(subject) if isinstance(subject, Work) else [subject]
-        for each in subjects:
-            self._waiting.setdefault(each, {})[changed] = None
-        timers = [loop.call_later(0 if self._is_closed else PROGRESS_S, periodic.Tick(_resolve), changed)]
+        places = {each: self._waiting.setdefault(each, {}) for each in subjects}
+        for waiting in places.values():
+            waiting[changed] = None
+        timers = []
+        if self._is_closed or not is_silent:
+            timers.append(loop.call_later(0 if self._is_closed else PROGRESS_S, periodic.Tick(_resolve), changed))
+        elif self._contact_check is None:
+            self._contact_check = loop.call_later(PROGRESS_S, periodic.Tick(self._check_contact))
         if due_in_s is not None:
             timers.append(loop.call_later(due_in_s, lambda: _resolve(changed)))
         try:
@@ -85,18 +107,33 @@ class WorkflowChanges:
         finally:
             for timer in timers:
                 timer.cancel()
-            for each in subjects:
-                del self._waiting[each][changed]
-                if not self._waiting[each]:
+            for each, waiting in places.items():
+                del waiting[changed]
+                if not waiting and self._waiting.get(each) is waiting:
                     del self._waiting[each]
         if self._is_closed:
             raise Unavailable("this node is stopping", reason=Reason.STOPPING)
         return loop.time() - began_s >= PROGRESS_S / 2
 
+    def _check_contact(self) -> None:
+        self._contact_check = None
+        if self._waiting:
+            self._contact_check = asyncio.get_running_loop().call_later(PROGRESS_S, periodic.Tick(self._check_contact))
+            if self.is_cut_off():
+                self._wake(list(self._waiting))
+
     def _wake(self, subjects: Sequence[Subject]) -> None:
+        is_waking = bool(self._to_wake)
         for subject in subjects:
-            for changed in self._waiting.get(subject, ()):
-                _resolve(changed)
+            self._to_wake.extend(self._waiting.pop(subject, ()))
+        if not is_waking:
+            self._wake_some()
+
+    def _wake_some(self) -> None:
+        for _ in range(min(len(self._to_wake), _WOKEN_AT_ONCE)):
+            _resolve(self._to_wake.popleft())
+        if self._to_wake:
+            asyncio.get_running_loop().call_soon(self._wake_some)
 
 
 def _subjects_of(work: Work) -> list[Subject]:

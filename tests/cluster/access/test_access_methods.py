@@ -171,6 +171,7 @@ async def openings(node):
         "Watch": {**WATCH, "agent": "one"},
         "WatchChanged": {**IN, "observed": {"logs": [{"agent": "one", "seq": 999}]}},
         "WatchInbox": ONE,
+        "WatchPause": ONE,
         "WatchWork": {"work": TEAM},
     }
 

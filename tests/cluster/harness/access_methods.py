@@ -124,7 +124,7 @@ CASES: list[Case] = [
     # Agents
     *_cases("Read ListMutations GetCheckpoint ListCheckpoints FindCheckpoints", ONE, named("read", "one")),
     *_cases("GetStep ListSteps ListBranches FindMergeBase GetTimeline", ONE, named("read", "one")),
-    *_cases("DescribeLease", ONE, named("read", "one")._replace(instead="write")),
+    *_cases("DescribeLease WatchPause", ONE, named("read", "one")._replace(instead="write")),
     *_cases("ReadStates", {**ONE, "points": [{}]}, named("read", "one")),
     *_cases("Append AppendStream", append("one"), named("write", "one")),
     *_cases("Append", append("one", checkpoint={"agent": ref("two")}), named("write", "one"), variant="checkpoint"),
@@ -204,6 +204,9 @@ CASES: list[Case] = [
         "StartRun", {**ONE, "parent": {"agent": "two"}}, named("write", "one"), named("write", "two"), variant="child"
     ),
     *_cases("SendMessage", ONE, named("send", "one")._replace(instead="write")),
+    *_cases(
+        "GetRuns", {**IN, "runs": [{"agent": "one"}, {"agent": "two"}]}, named("read", "one"), named("read", "two")
+    ),
     *_cases("TakeMessage", ONE, named("write", "one"), named("read", "one")),
     *_cases("ListRuns ListSchedules", TEAM, prefixed("read", "team/")),
     *_cases("ListRuns", {**TEAM, "agent": "one"}, named("read", "one"), variant="agent"),

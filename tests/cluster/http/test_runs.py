@@ -98,11 +98,10 @@ async def test_output_is_resumed_and_then_ends_for_good(http, client):
 
 @pytest.fixture
 def few_places(monkeypatch):
-    monkeypatch.setattr(limits, "FOLLOWED_RUNS", 2)
-    monkeypatch.setattr(limits, "TIME_SLICE_S", 0.05)
+    monkeypatch.setattr(limits, "RUN_READS", 2)
 
 
-async def test_more_readers_than_places_take_turns(few_places, http, client):
+async def test_a_reader_holds_no_place_while_it_waits(few_places, http, client):
     await start(http, "1", workflow="echo")
     async with client.worker(echo), AsyncExitStack() as stack:
         streams = [await stack.enter_async_context(events(http, "agents/a/runs/1/output")) for _ in range(5)]

@@ -29,7 +29,7 @@ class GuardedMethods:
     """Adds services to a gRPC server, each method behind the guard. The generated code takes it for the server.
 
     Attributes:
-        unary: the guarded unary methods by path, for connections that carry calls.
+        unary, streams: the guarded methods with one request, by path, for connections that carry calls.
         services: the full names of the services that were added.
     """
 
@@ -37,6 +37,7 @@ class GuardedMethods:
         self._server = server
         self._guard = guard
         self.unary: dict[str, Method] = {}
+        self.streams: dict[str, Method] = {}
         self.services: list[str] = []
 
     def add_generic_rpc_handlers(self, _handlers: Sequence[grpc.GenericRpcHandler[Any, Any]]) -> None:
@@ -64,6 +65,7 @@ class GuardedMethods:
             return grpc.unary_unary_rpc_method_handler(handle, parse, serialize)
         if handler.unary_stream is not None:
             handle = _without_row if row is None else self._stream(name, row, handler.unary_stream, has_messages=False)
+            self.streams[path] = Method(handle, parse, serialize)
             return grpc.unary_stream_rpc_method_handler(handle, parse, serialize)
         if row is None or handler.stream_stream is None:
             return grpc.stream_stream_rpc_method_handler(_without_row, parse, serialize)
@@ -137,7 +139,8 @@ class _GrpcContext(KnownContext):
 
     def __init__(self, guard: Guard, context: Context) -> None:
         self._context = context
-        self.principal: Principal = principal_of(guard, context)
+        self.principal: Principal = calls.principal(context) or principal_of(guard, context)
+        self.is_shared = calls.is_shared(context)
 
     def time_remaining(self) -> float | None:
         """Return the seconds until the deadline, or None if there is none."""
@@ -298,7 +301,8 @@ class _GuardedStream(_GrpcContext):
 
     async def write(self, message: Any) -> None:
         """Send a response."""
-        if self._first_write is None:  # gRPC notes only after a write that it has sent the headers, so it must finish
+        # gRPC notes only after a write that it has sent the headers, so the first one must finish.
+        if self._first_write is None and not self.is_shared:
             self._first_write = asyncio.ensure_future(self._context.write(message))
             self._first_write.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
             await shield(self._first_write)

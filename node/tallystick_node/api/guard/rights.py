@@ -192,6 +192,10 @@ def _start_run(request: Any) -> Sequence[Need]:
     return [_agent_need(WRITE, request.agent.namespace, name, request) for name in (request.agent.agent, *parents)]
 
 
+def _get_runs(request: Any) -> Sequence[Need]:
+    return [_agent_need(READ, request.namespace, run.agent, request) for run in request.runs] or _any(READ)(request)
+
+
 def _named_or_prefix(scope: Any, *rights: Right) -> Sequence[Need]:
     name, reach = (scope.agent, Reach.NAME) if scope.agent else (scope.prefix, Reach.PREFIX)
     return [Need(right, scope.namespace, name, Kind.AGENT, reach) for right in rights]
@@ -317,6 +321,7 @@ RIGHTS: Final[Mapping[str, Row]] = {
         "WorkflowService",
         StartRun=_with_runs(_start_run),
         GetRun=_with_runs(_agent(READ)),
+        GetRuns=_with_runs(_get_runs, lambda request: request.namespace),
         ListRuns=_with_runs(lambda request: _named_or_prefix(request, READ), lambda request: request.namespace),
         FollowRun=_with_runs(_agent(READ)),
         CancelRun=_with_runs(_agent(WRITE)),
@@ -332,6 +337,7 @@ RIGHTS: Final[Mapping[str, Row]] = {
         ),
         AddOutput=_add_output,
         WatchInbox=_agent(READ),
+        WatchPause=_describe_lease,
         TakeMessage=lambda request: (*_agent(WRITE)(request), *_agent(READ)(request)),
         SuspendRun=_with_runs(_agent(WRITE)),
         EndRun=_with_runs(_agent(WRITE)),

@@ -185,6 +185,21 @@ async def test_a_client_that_reads_no_answers_is_not_read_from(monkeypatch) -> N
         await more
 
 
+async def test_a_stray_cancel_of_the_writer_on_the_node_ends_the_connection() -> None:
+    def writers():
+        return [task for task in asyncio.all_tasks() if task.get_coro().__qualname__ == "FrameCalls._flush_later"]
+
+    async with serving() as it:
+        await over_tcp(it)
+        connection = it.channel._stream._frames._connection
+        connection.pause_reading()
+        calls = asyncio.gather(*(it.call(b"large", timeout=TIMEOUT_S) for _ in range(8)), return_exceptions=True)
+        await until(lambda: any(task.cancel() for task in writers()))
+        connection.resume_reading()
+        assert (await calls)[-1].code() is grpc.StatusCode.UNAVAILABLE
+        await answers(it)
+
+
 async def test_many_calls_of_one_pass_are_sent_in_several_messages(monkeypatch) -> None:
     async with serving() as it:
         await over_tcp(it)
