@@ -13,6 +13,7 @@ from tallystick.testing.wait import eventually
 from tallystick.v1.workflow_pb2_grpc import WorkflowServiceStub
 from tests.cluster.harness.access import ADMIN, AccessCluster, grant
 from tests.cluster.harness.access_calls import request_of
+from tests.simulated.workflows.harness import output_of
 from tests.unit.access.audit.helpers import lines
 from tests.wait import WITHIN_S, until
 
@@ -136,6 +137,21 @@ async def test_a_reader_sees_no_names_of_other_agents(cluster, monkeypatch):
             stream = channel.unary_stream("/tallystick.v1.WorkflowService/FollowRun")(request.SerializeToString())
             first = await stream.read()
             assert b"team/lead" in first and b"team/helper" not in first
+
+
+async def test_each_reader_on_a_shared_connection_needs_and_can_lose_its_right(cluster):
+    async with cluster.connect() as admin, cluster.connect_as("checker") as checker:
+        names = ("team/lead", "team/helper", "other")
+        runs = [await admin.agent(name).start("unserved", id="r") for name in names]
+        kept, revoked, refused = [asyncio.ensure_future(output_of(checker.agent(name).get_run("r"))) for name in names]
+        with pytest.raises(Denied):
+            await refused
+        assert not revoked.done()
+        await cluster.set_rules(grant("checker", "read", cluster.namespace, agents=["team/lead"]))
+        with pytest.raises(Denied):
+            await asyncio.wait_for(revoked, WITHIN_S)
+        await runs[0].cancel()
+        assert await kept == [("end", "cancelled")]
 
 
 async def test_the_claim_of_another_worker_gives_no_run_beyond_the_grant(cluster):

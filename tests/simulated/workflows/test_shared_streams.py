@@ -81,7 +81,7 @@ async def test_idle_waits_leave_a_node_that_is_lost(cluster, client, fault):
     waiting = asyncio.gather(*(run.result() for _ in range(5)), output_of(run))
     await asyncio.sleep(7)
     leader = await cluster.leader()
-    await (cluster.kill(leader) if fault == "kill" else cluster.partition([leader], sorted({*"abc"} - {leader})))
+    await (cluster.kill(leader) if fault == "kill" else cluster.partition([leader]))
     async with cluster.connect() as other, other.worker(count), asyncio.timeout(30):
         assert await waiting == [*[1] * 5, [("value", 0), ("end", "done")]]
 
