@@ -56,6 +56,7 @@ _UNSURE: Final = frozenset(
 _DAMAGE_SENTENCES: Final = frozenset({"unsupported file format"})
 """Messages for a damaged header, which SQLite reports with the code of an invalid statement."""
 _STEPS_PER_CHECK: Final = 10_000
+_STATEMENTS_KEPT: Final = 512
 _PRIMARY_CODE: Final = 0xFF
 _FAILURES: Final = (sqlite3.Error, UnicodeDecodeError)
 
@@ -94,6 +95,7 @@ class SqliteConnection:
                 isolation_level=None,
                 check_same_thread=not self._is_shared,
                 uri=True,
+                cached_statements=_STATEMENTS_KEPT,
             )
             connection.execute(SQLITE_FULL_SYNC).close()
         except self._failures as error:

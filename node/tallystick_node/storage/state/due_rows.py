@@ -77,10 +77,11 @@ class DueRows:
         rows = (
             f"SELECT {time}, number, agent, {kind.allowed} FROM {kind.by_time} WHERE namespace = ?2 AND workflow = ?3"
         )
-        # With one condition for the pair of time and number, SQLite would search by the time alone.
+        # With one condition for the pair of time and number, SQLite would search by the time alone. Without the
+        # plus sign, it would compare the parameter with the condition of the index, and plan again for each value.
         due = self._sql.each(
             f"{rows} AND {time} = ?5 AND number >= ?6 AND ?5 <= ?4 AND {kind.which}"
-            f" UNION ALL {rows} AND {time} > ?5 AND {time} <= ?4 AND {kind.which} ORDER BY 1, 2",
+            f" UNION ALL {rows} AND {time} > +?5 AND {time} <= ?4 AND {kind.which} ORDER BY 1, 2",
             (*values, *self._bookmarks.get(key, (0, 0))),
         )
         own = self._sql.each(

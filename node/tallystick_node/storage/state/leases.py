@@ -101,7 +101,9 @@ class SqlLeaseTables:
         return record
 
     def stored(self, target: Target) -> LeaseRecord | None:
-        """Return the lease from the database, without changing the cache."""
+        """Return a lease without changing the cache."""
+        if target in self._known:
+            return self._known[target]
         row = self._sql.row(f"{LEASE_SELECT} WHERE namespace = ? AND agent = ? AND branch = ?", tuple(target))
         if row is None:
             return None

@@ -201,6 +201,7 @@ class SqlRetentionTables:
         self._sql.execute(KEPT_UPSERT, kept_row(log.number, kept))
 
     def kept_seqs(self, log: LogRecord, below: int) -> Sequence[int]:
+        self._tables.flush()
         return [int(row[0]) for row in self._sql.rows(_STAYING, (log.number, below))]
 
     def reach(self, log: LogRecord, upto: int, size_bytes: int) -> int:

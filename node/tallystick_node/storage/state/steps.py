@@ -78,11 +78,21 @@ class SqlStepTables:
 
     Args:
         flush: writes buffered rows to the database.
+
+    Attributes:
+        buffered: the newest attempts that are not in the database yet, by their log and name.
     """
 
     def __init__(self, sql: SqliteConnection, flush: Callable[[], None]) -> None:
         self._sql = sql
         self._flush = flush
+        self.buffered: dict[tuple[int, str], StepRecord] = {}
+
+    def flush(self) -> None:
+        """Write the buffered attempts to the database."""
+        if self.buffered:
+            self._sql.execute_many(_STEP_UPSERT, [_step_row(log, each) for (log, _), each in self.buffered.items()])
+            self.buffered.clear()
 
     def lineage(self, log: LogRecord) -> Iterator[tuple[LogRecord, int]]:
         """Yield the logs that a log's steps are in, itself first, each with the last sequence number that counts."""
@@ -94,6 +104,8 @@ class SqlStepTables:
             yield stretch.log, stretch.last_seq
 
     def newest(self, log: LogRecord, name: str) -> StepRecord | None:
+        if (buffered := self.buffered.get((log.number, name))) is not None:
+            return buffered
         for link, up_to in self.lineage(log):
             row = self._sql.row(
                 f"SELECT {STEP_COLUMNS} FROM steps AS s WHERE log = ? AND name = ? AND begun_seq <= ?"  # noqa: S608
@@ -118,9 +130,14 @@ class SqlStepTables:
         return int(row[0] or 0) if row is not None else 0
 
     def save(self, log_number: int, record: StepRecord) -> None:
-        self._sql.execute(_STEP_UPSERT, _step_row(log_number, record))
+        other = self.buffered.get((log_number, record.name), record)
+        if other.attempt != record.attempt:
+            older, record = sorted((other, record), key=lambda each: each.attempt)
+            self._sql.execute(_STEP_UPSERT, _step_row(log_number, older))
+        self.buffered[log_number, record.name] = record
 
     def own_attempts(self, log_number: int, prefix: str) -> Generator[StepRecord, None, None]:
+        self._flush()
         query = f"{_STEPS} WHERE log = ? AND name >= ? ORDER BY name, attempt"
         with closing(self._sql.each(query, (log_number, prefix))) as rows:
             for row in rows:
@@ -131,6 +148,7 @@ class SqlStepTables:
                 yield record
 
     def remove(self, log_number: int, names: Sequence[str]) -> None:
+        self._flush()
         self._sql.execute_many("DELETE FROM steps WHERE log = ? AND name = ?", [(log_number, name) for name in names])
 
     def newest_turn(self, log: LogRecord) -> TurnRecord | None:

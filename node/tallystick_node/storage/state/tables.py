@@ -15,6 +15,7 @@ from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.leases import LeaseRecord
 from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
 from tallystick_node.core.state_machine import AgentEvent, Event, PlainEvent
+from tallystick_node.core.steps import StepRecord
 from tallystick_node.core.types import MAIN, Idempotency, LogRecord, RememberedKey, Target
 from tallystick_node.storage.checksums import check_sum, checksum_names, event_sum, key_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
@@ -68,6 +69,7 @@ class BufferedRows(NamedTuple):
     size_bytes: int
     logs: dict[Target, StoredLog]
     keys: dict[tuple[int, str], tuple[int, RememberedKey]]
+    steps: dict[tuple[int, str], StepRecord]
     leases: dict[Target, LeaseRecord]
     held_count: int
     position: int
@@ -118,6 +120,7 @@ class SqlTables:
             self.buffered_bytes,
             self._logs.copy(),
             self._keys.copy(),
+            self.steps.buffered.copy(),
             self.leases.buffered,
             self.leases.held_count,
             self.position,
@@ -138,13 +141,13 @@ class SqlTables:
         self.leases.epoch_floor = load_epoch_floor(self._sql)
         if buffered is None:
             meta, held_count = load_meta(self._sql), self.leases.count_held()
-            buffered = BufferedRows([], 0, {}, {}, {}, held_count, meta.position, meta.last_log, meta.agents)
+            buffered = BufferedRows([], 0, {}, {}, {}, {}, held_count, meta.position, meta.last_log, meta.agents)
         self.put_back(buffered)
 
     def put_back(self, buffered: BufferedRows) -> None:
         """Restore the buffered rows of a transaction that was rolled back."""
         self._events, self.buffered_bytes = buffered.events, buffered.size_bytes
-        self._logs, self._keys = buffered.logs, buffered.keys
+        self._logs, self._keys, self.steps.buffered = buffered.logs, buffered.keys, buffered.steps
         self._logs_with_keys = {log for log, _ in buffered.keys}
         self.leases.put_back(buffered.leases, buffered.held_count)
         self.position, self.last_log, self.agents = buffered.position, buffered.last_log, buffered.agents
@@ -153,6 +156,7 @@ class SqlTables:
         """Write buffered rows to the database."""
         self._sql.prepare()
         self.leases.flush()
+        self.steps.flush()
         self.buffered_bytes = 0
         if self._events:
             insert_events(self._sql, self._events)

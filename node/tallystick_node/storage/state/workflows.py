@@ -331,7 +331,7 @@ class SqlWorkflowTables:
             for time, which, by_time, _, allowed, value in (kinds if self.exist else ())
             for workflow in work.workflows
             for row in self._sql.rows(
-                f"SELECT {time}, number FROM {by_time} WHERE namespace = ?2 AND workflow = ?3 AND {time} > ?4"
+                f"SELECT {time}, number FROM {by_time} WHERE namespace = ?2 AND workflow = ?3 AND {time} > +?4"
                 f" AND {which} AND {allowed} ORDER BY {time} LIMIT 1",
                 (value, work.namespace, workflow, now_unix_ms),
             )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -18,11 +19,12 @@ from tallystick_node.encoding.steps import (
     turn_begun_mutation,
     turn_ended_mutation,
 )
-from tallystick_node.storage.errors import DatabaseDamagedError
+from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtLastTurn
 from tallystick_node.storage.state.verify import verify
 from tests.unit.storage.state.helpers import START_MS, append, apply_each, delete_agent, rows_digest, set_op, target
+from tests.unit.storage.state.test_committing import committed_index
 
 
 def begin(name: str, retry_of: int = 0, agent: str = "a") -> BeginStep:
@@ -206,3 +208,23 @@ def test_a_step_without_its_end_is_damage(tmp_path: Path) -> None:
     with pytest.raises(DatabaseDamagedError):
         database.reads.steps.steps(target(), "", 10, with_ends=True)
     database.close()
+
+
+def test_steps_wait_for_a_later_commit_and_outlive_a_failed_one(tmp_path: Path) -> None:
+    first = [begin("x"), complete("x"), begin("y")]
+    with (
+        closing(Database.open(tmp_path / "each.db")) as each,
+        closing(Database.open(tmp_path / "waiting.db", waiting_commands=100)) as waiting,
+    ):
+        sql = waiting._sql
+        sql.execute(f"PRAGMA max_page_count = {sql.rows('PRAGMA page_count')[0][0]}")
+        assert apply_each(waiting, *first) == apply_each(each, *first)
+        assert committed_index(waiting) == 0
+        with pytest.raises(DiskFullError):
+            waiting.apply([(4, 1, [complete("y", result=b'"%b"' % (b"y" * 100_000)), begin_turn()], None)])
+        with waiting._committer.looking_up():
+            sql.execute("PRAGMA max_page_count = 100000")
+        rest = [fail("y"), begin("x"), begin("z", agent="b"), delete_agent("b"), *history()]
+        assert apply_each(waiting, *rest) == apply_each(each, *rest)
+        assert listed(waiting) == listed(each)
+        assert rows_digest(waiting.path) == rows_digest(each.path)
