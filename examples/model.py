@@ -13,7 +13,7 @@ import re
 import tallystick
 
 
-async def complete(messages, tools=()):
+async def complete(messages, tools=(), on_token=lambda _token: None):
     """Return the model's next message. In a workflow, each token is also added to the output of the run.
 
     Messages have the format of OpenAI's chat completions. Tools are functions whose arguments are text.
@@ -23,6 +23,7 @@ async def complete(messages, tools=()):
     async for delta in _real(request) if os.environ.get("MODEL_URL") else _fake(request):
         tokens += 1  # Most models send one token at a time. Use your service's own figures for a bill.
         if token := delta.get("content"):
+            on_token(token)
             await tallystick.emit(token)
             content += token
         for part in delta.get("tool_calls") or ():  # A call arrives in parts, too.

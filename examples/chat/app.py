@@ -3,12 +3,15 @@
 import asyncio
 import json
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from pathlib import Path
 
 from fastapi import FastAPI, Request, responses
 
 import tallystick.http
 from examples import model
+
+draft = ContextVar("draft")  # The tokens of the reply that a turn is writing.
 
 
 @tallystick.step
@@ -26,7 +29,14 @@ async def refund(order, *, effect_key):
 
 @tallystick.step
 async def think(messages):
-    return await model.complete(messages, [track, refund])  # It passes each token to tallystick.emit.
+    draft.get().clear()  # An earlier attempt may have left some.
+    return await model.complete(messages, [track, refund], draft.get().append)  # It also emits each token.
+
+
+@tallystick.step
+async def stopped_text():
+    """This is a step because the draft is only in memory, and a replay has to get the same text."""
+    return "".join(draft.get())
 
 
 @tallystick.workflow(strict=True)
@@ -52,10 +62,19 @@ async def use_tool(agent, call):
 
 @tallystick.workflow(strict=True)
 async def turn(agent, text: str):
-    await agent.append(tallystick.ops.append("/messages", {"role": "user", "content": text}))
+    said = tallystick.ops.append("/messages", {"role": "user", "content": text})
+    await agent.append(said, tallystick.ops.set("/turn", tallystick.current_run().id))  # Pages see whose text it is.
     while True:
-        reply = await think((await agent.get_state())["messages"])
-        results = await asyncio.gather(*(use_tool(agent, call) for call in reply.get("tool_calls", ())))
+        reply = None
+        draft.set([])
+        try:
+            reply = await think((await agent.get_state())["messages"])
+            results = await asyncio.gather(*(use_tool(agent, call) for call in reply.get("tool_calls", ())))
+        except asyncio.CancelledError:  # The conversation keeps what the user has seen of a stopped reply.
+            if content := reply["content"] if reply else await stopped_text():
+                stopped = {"role": "assistant", "content": content}
+                await agent.append(tallystick.ops.append("/messages", stopped))
+            raise
         # One write stores the calls with their results, so a stopped turn leaves no call without one.
         await agent.append(*(tallystick.ops.append("/messages", each) for each in (reply, *results)))
         if not results:

@@ -1,7 +1,9 @@
-"""Chromium and nginx, with the script and the configuration of the manual, and with the page of the chat example."""
+"""Chromium and nginx, with the script and the configuration of the manual, and with the pages of the examples."""
 
 import os
+import shutil
 import socket
+from functools import partial
 
 import httpx2
 import pytest
@@ -10,10 +12,11 @@ from playwright.sync_api import expect
 import tallystick.sync
 from tallystick.http.limits import BODY_BYTES
 from tallystick.testing.ports import FreeAddresses
-from tests.cluster.harness.docs import HTTP_PAGE, blocks
+from tests.cluster.harness.docs import HTTP_PAGE, ROOT, blocks
 from tests.console.harness import chromium
+from tests.http_clients.conftest import run
 from tests.http_clients.nginx import nginx
-from tests.support.example_workers import Programs
+from tests.support.example_workers import ModelServer, Programs
 from tests.support.http_api import HttpCommand
 from tests.wait import until_sync
 
@@ -71,25 +74,33 @@ def test_a_page_of_another_site_gets_each_event_once_while_nginx_answers_with_50
                 assert "a proxy has decoded" in http.get("/decoding/v1/agents/browser%2Fbob/state").json()["advice"]
 
 
+def serve(programs, *arguments):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        programs.start("uvicorn", *arguments, "--fd", str(listener.fileno()), pass_fds=[listener.fileno()])
+        return listener.getsockname()[1]
+
+
+def send(page, text):
+    page.get_by_label("Message").fill(text)
+    page.get_by_role("button", name="Send").click()
+    expect(page.get_by_label("Message")).to_have_value("")
+
+
 def test_the_chat_page_streams_asks_and_stops(browser, tmp_path):
     with (
+        ModelServer() as model,
         tallystick.sync.connect(tmp_path / "chats", timeout_s=60) as staff,
-        Programs(tmp_path, str(tmp_path / "chats"), "default") as programs,
+        Programs(tmp_path, str(tmp_path / "chats"), "default", model) as programs,
+        browser.new_page(viewport={"width": 700, "height": 800}) as page,
     ):
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            fd, port = listener.fileno(), listener.getsockname()[1]
-            programs.start("uvicorn", "examples.chat.app:app", "--fd", str(fd), pass_fds=[fd])
-        page = browser.new_page(viewport={"width": 700, "height": 600})
+        port, say = serve(programs, "examples.chat.app:app"), partial(send, page)
+        page.add_init_script("if (!location.search) setTimeout = setInterval = () => {}")  # The first chat can't poll.
         page.goto(f"http://127.0.0.1:{port}/", timeout=60_000)
-
-        def say(text):
-            page.get_by_label("Message").fill(text)
-            page.get_by_role("button", name="Send").click()
-            expect(page.get_by_label("Message")).to_have_value("")
 
         say("<i>Please</i> refund 17.")
         page.get_by_role("button", name="Yes").click()
         until_sync(lambda: list(staff.questions(agent="order/17")), "the staff are asked")
+        expect(page.locator(".waiting")).to_be_visible()
         staff.answer("refund-17", value=True)
         expect(page.locator(".assistant").last).to_have_text("Order 17 is refunded.")
         expect(page.locator(".user")).to_have_text("<i>Please</i> refund 17.")
@@ -100,21 +111,81 @@ def test_the_chat_page_streams_asks_and_stops(browser, tmp_path):
         expect(page.locator(".failed")).to_contain_text('no reply to "Hello"')
         staff.agent("chat/ann/2").append(tallystick.ops.set("/messages", []))
 
-        page.route("**/output", lambda route: route.fulfill(status=502), times=1)
-        with page.expect_response(lambda response: response.url.endswith("/output") and response.ok):
+        page.route("**/output*", lambda route: route.fulfill(status=502), times=1)
+        with page.expect_response(lambda response: "/output" in response.url and response.ok):
             say("Refund 017.")
         page.get_by_role("button", name="Yes").click()
         expect(page.locator(".assistant").last).to_have_text("Order 17 was refunded before.")
+
+        model.held.add("story")
+        say("Tell a story.")
+        expect(page.locator("#draft")).to_have_text("Here is")
+        page.get_by_role("button", name="Stop").click()
+        expect(page.locator(".assistant").last).to_have_text("Here is")
 
         say("Refund 18.")
         expect(page.locator("#questions")).to_contain_text("Refund order 18?")
         say("Anybody there?")
         page.reload()
         expect(page.locator(".queued")).to_have_text("Anybody there?")
+        expect(page.locator("#questions")).to_contain_text("Refund order 18?")
         if folder := os.environ.get("SCREENSHOTS"):
             page.screenshot(path=f"{folder}/chat.png")
         page.get_by_role("button", name="Stop").click()
         expect(page.locator("#questions")).to_be_empty()
         expect(page.get_by_role("button", name="Stop")).to_be_disabled()
         assert page.locator("#problem").text_content() == ""
+    assert programs.output.count("refunding order") == 1
+
+
+def test_the_ai_sdk_streams_asks_fails_and_resumes(browser, tmp_path):
+    example = tmp_path / "ai_sdk"
+    shutil.copytree(ROOT / "examples/ai_sdk", example, ignore=shutil.ignore_patterns("node_modules", "dist"))
+    run("npm", "install", "--no-audit", "--no-fund", "--ignore-scripts", "--prefer-offline", cwd=example)
+    run("npm", "run", "build", cwd=example)
+    with (
+        ModelServer() as model,
+        tallystick.sync.connect(tmp_path / "chats", timeout_s=60) as staff,
+        Programs(tmp_path, str(tmp_path / "chats"), "default", model) as programs,
+        browser.new_page(viewport={"width": 700, "height": 800}) as page,
+    ):
+        page.goto(f"http://127.0.0.1:{serve(programs, 'ai_sdk.app:app', '--app-dir', tmp_path)}/ai-sdk", timeout=60_000)
+        replies = page.locator(".assistant")
+
+        model.held.add("story")
+        model.faults["story"] = 200  # The first attempt breaks off, so its text must not stay.
+        send(page, "A story.")
+        expect(replies).to_have_text(["Here is"])
+        page.route("**/output*", lambda route: route.fulfill(status=502), times=2)
+        page.reload()
+        expect(replies).to_have_text(["Here is"])
+        model.release()
+        expect(replies).to_have_text(["Here is my answer to: A story."])
+        assert model.count("story") == 2
+
+        send(page, "Refund 17.")
+        expect(page.locator(".question")).to_contain_text("Refund order 17?")
+        page.reload()
+        page.get_by_role("button", name="Yes").click()
+        expect(page.locator(".tool")).to_contain_text("Confirmed.")
+        until_sync(lambda: list(staff.questions(agent="order/17")), "the staff are asked")
+        staff.answer("refund-17", value=True)
+        expect(replies.last).to_have_text("Order 17 is refunded.")
+        send(page, "Refund 18.")
+        page.get_by_role("button", name="No").click()
+        expect(replies.last).to_have_text("The refund was declined.")
+
+        model.held.add("poem")
+        send(page, "A poem.")
+        expect(replies.last).to_have_text("Here is")
+        page.get_by_role("button", name="Stop").click()
+
+        send(page, f"Where is {2**70}?")  # No step takes such a number.
+        expect(page.get_by_role("alert")).to_contain_text("there is no reply")
+        if folder := os.environ.get("SCREENSHOTS"):
+            page.screenshot(path=f"{folder}/ai_sdk.png")
+        shown = page.locator(".user, .assistant").all_inner_texts()
+        page.reload()
+        expect(page.get_by_role("alert")).to_contain_text("there is no reply")
+        expect(page.locator(".user, .assistant")).to_have_text(shown)
     assert programs.output.count("refunding order") == 1

@@ -106,7 +106,8 @@ async def test_a_chat_continues_on_the_other_server_after_its_own_and_the_leader
                 chat = (await http.get("state")).json()["state"]
                 assert [question async for question in client.questions()] == []
     with_tools = ["user", "assistant", "tool", "tool", "assistant"]
-    assert [message["role"] for message in chat["messages"]] == [*with_tools * 2, "user", "user", "user", "assistant"]
+    assert [message["role"] for message in chat["messages"]] == [*with_tools * 2, "user", *["user", "assistant"] * 2]
+    assert chat["messages"][-3]["content"] == "Here is "
     assert programs.output.count("refunding order") == programs.output.count("refunding order 17") == 1
     assert [tool["function"]["parameters"]["required"] for tool in server.requests[0]["tools"]] == [["order"]] * 2
 
