@@ -138,6 +138,7 @@ def test_the_chat_page_streams_asks_and_stops(browser, tmp_path):
     assert programs.output.count("refunding order") == 1
 
 
+@pytest.mark.long
 def test_the_ai_sdk_streams_asks_fails_and_resumes(browser, tmp_path):
     example = tmp_path / "ai_sdk"
     shutil.copytree(ROOT / "examples/ai_sdk", example, ignore=shutil.ignore_patterns("node_modules", "dist"))

@@ -78,7 +78,8 @@ class RunStream:
     async def _follow_questions(self, put: Put) -> None:
         while await self._questions_changed.wait():
             self._questions_changed.clear()
-            asked = [each async for each in self._store.client.questions(agent=self._agent) if not is_hold(each.id)]
+            async with self._store.run_reads:
+                asked = [each async for each in self._store.client.questions(agent=self._agent) if not is_hold(each.id)]
             run = await self._store.run(self._agent, self._id)
             items = [
                 self._auth.redacted("questions", json_records.question(each))
@@ -97,7 +98,8 @@ class RunStream:
         if "status" in self._include:
             await self._report(put, "status", {"status": status.value})
             if status is RunStatus.FAILED:
-                run = json_records.whole_run(await self._store.run_to_read(self._agent, self._id).info())
+                async with self._store.run_reads:
+                    run = json_records.whole_run(await self._store.run_to_read(self._agent, self._id).info())
                 await self._report(put, "failure", {"error": self._auth.redacted("run", run)["error"]})
 
     async def _report(self, put: Put, name: str, record: Record) -> None:
