@@ -163,7 +163,7 @@ savers-table: setup   ## LangGraph's savers under faults, for docs/integrations/
 bench-libraries: $(LIBRARIES)/.installed   ## one agent with Tallystick, DBOS and LangGraph, killed and continued, in an environment of its own
 	$(LIBRARIES)/bin/python -m tests.bench.libraries
 
-bench-workflows: $(LIBRARIES)/.installed   ## workflows in turns with DBOS; needs postgresql; WRITE=1, QUICK=1, ONLY='start rate'
+bench-workflows: $(LIBRARIES)/.installed   ## workflows in turns with DBOS, Restate and Temporal; needs postgresql; WRITE=1, QUICK=1, ONLY='start runs'
 	$(LIBRARIES)/bin/python -m tests.bench.workflows $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY))
 
 bench-http: setup   ## the HTTP API in turns with the Python client, and 1,000 streams; WRITE=1

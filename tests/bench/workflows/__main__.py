@@ -1,4 +1,4 @@
-"""Measures workflows beside those of DBOS, in turns, and prints a Markdown table: `make bench-workflows`."""
+"""Measures workflows beside those of other systems, in turns, and prints Markdown tables: `make bench-workflows`."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from tests.bench import machine, page
 from tests.bench.processes import rss_bytes
 from tests.bench.timing import percentile
 from tests.bench.workflows import measures
+from tests.bench.workflows.runs import compare
 from tests.bench.workflows.sleeping import FEW, sleeping
 from tests.bench.workflows.systems import Dbos, System, Tallystick
 from tests.bench.workflows.work import LEASE_S
@@ -38,7 +39,7 @@ class Plan:
 
     rounds: int = 3
     start_s: float = 1.0
-    rate_s: float = 2.0
+    rate_s: float = 3.0
     streams: int = 100
     stream_s: float = 4.0
     sleeping: int = 100_000
@@ -104,14 +105,6 @@ async def recovery(systems: Mapping[str, System], plan: Plan) -> list[str]:
     return _row(title, found, lambda values: _spread(values, ".2f", "s"), target, is_met=is_met)
 
 
-async def rate(systems: Mapping[str, System], plan: Plan) -> list[str]:
-    async with workers(systems, 4):
-        found = await in_turns(systems, plan.rounds, lambda system: measures.runs_per_s(system, plan.rate_s))
-    is_met = statistics.median(found[NODES]) >= statistics.median(found[POSTGRES]) if POSTGRES in found else None
-    title = "runs of three steps, 4 workers"
-    return _row(title, found, lambda values: _spread(values, ",.0f", "1/s"), "DBOS on Postgres", is_met=is_met)
-
-
 async def emit(systems: Mapping[str, System], plan: Plan) -> list[str]:
     async with workers(systems, 1):
         found = await in_turns(systems, 1, lambda system: measures.emit_ms(system, plan.streams, plan.stream_s))
@@ -140,7 +133,7 @@ async def sleeping_rows(folder: Path, plan: Plan) -> list[list[str]]:
         ]
 
 
-COMPARED: Final = {"start": start, "recovery": recovery, "rate": rate, "emit": emit}
+COMPARED: Final = {"start": start, "recovery": recovery, "emit": emit}
 
 
 def _latency(ascending_ms: Sequence[float]) -> str:
@@ -176,6 +169,13 @@ async def measure(folder: Path, plan: Plan, only: Sequence[str], names: Sequence
         print("", *(f"- {title}: {text}" for title, text in (described | peers).items()), "", sep="\n")
         if write and len(compared) == len(COMPARED):
             page.write("workflows", described | peers, COLUMNS, rows)
+    if "runs" in only:
+        found, versions = await compare.measure(folder, plan.rounds, plan.rate_s, with_peers=POSTGRES in names)
+        rows = [[name, *reading.cells()] for name, reading in found.items()]
+        _print(compare.COLUMNS, ["---"] * len(compare.COLUMNS), *rows)
+        print("", *(f"- {each}" for each in (*compare.ratios(found), versions) if each), "", sep="\n")
+        if write:
+            page.write("whole runs", described | {"peers": versions}, compare.COLUMNS, rows)
     if "sleeping" in only:
         rows = await sleeping_rows(folder, plan)
         _print(SLEEPING_COLUMNS, ["---"] * len(SLEEPING_COLUMNS), *rows)
@@ -184,7 +184,7 @@ async def measure(folder: Path, plan: Plan, only: Sequence[str], names: Sequence
 
 
 def main() -> None:
-    rows = [*COMPARED, "sleeping"]
+    rows = [*COMPARED, "runs", "sleeping"]
     parser = argparse.ArgumentParser(prog="python -m tests.bench.workflows", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=rows, default=rows, help="only these figures")
     parser.add_argument("--quick", action="store_true", help="tiny sizes, to see that it works")

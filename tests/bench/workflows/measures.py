@@ -6,10 +6,8 @@ import asyncio
 import time
 from typing import Final
 
-from tests.bench.timing import count_done
 from tests.bench.workflows.systems import System, new_key
 
-CALLERS: Final = 64
 _IDLE_S: Final = 0.037
 """The pause before a start. It is no multiple of a polling interval."""
 
@@ -36,19 +34,6 @@ async def recovery_s(system: System) -> list[float]:
     await run.cancel()
     await system.add_workers(1)
     return [continued_s - killed_s]
-
-
-async def runs_per_s(system: System, duration_s: float) -> list[float]:
-    """Each caller starts a run of three steps, and the next one when a worker has finished the third step."""
-
-    async def run(_caller: int) -> None:
-        key = new_key()
-        await system.start("three_steps", key)
-        await system.reported(key)
-
-    await count_done(run, CALLERS // 4, duration_s / 10)
-    done, taken_s = await count_done(run, CALLERS, duration_s)
-    return [done / taken_s]
 
 
 async def emit_ms(system: System, streams: int, duration_s: float) -> list[float]:

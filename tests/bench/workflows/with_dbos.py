@@ -16,11 +16,6 @@ def mark(key):
 
 
 @DBOS.step()
-def double(number):
-    return 2 * number
-
-
-@DBOS.step()
 def talk(duration_s):
     for pause_s in pauses_s(duration_s):
         time.sleep(pause_s)
@@ -30,12 +25,6 @@ def talk(duration_s):
 @DBOS.workflow(name="one_step")
 def one_step(key):
     mark(key)
-
-
-@DBOS.workflow(name="three_steps")
-def three_steps(key):
-    double(double(double(1)))
-    report(key)
 
 
 @DBOS.workflow(name="stream")

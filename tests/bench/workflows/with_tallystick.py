@@ -16,11 +16,6 @@ async def mark(key, hold_s=0):
 
 
 @tallystick.step
-async def double(number):
-    return 2 * number
-
-
-@tallystick.step
 async def talk(duration_s):
     for pause_s in pauses_s(duration_s):
         await asyncio.sleep(pause_s)
@@ -30,12 +25,6 @@ async def talk(duration_s):
 @tallystick.workflow
 async def one_step(agent, key, hold_s=0):
     await mark(key, hold_s)
-
-
-@tallystick.workflow
-async def three_steps(agent, key):
-    await double(await double(await double(1)))
-    report(key)
 
 
 @tallystick.workflow
@@ -49,7 +38,7 @@ async def sleeper(agent):
 
 
 async def main(endpoints):
-    workflows = one_step, three_steps, stream, sleeper
+    workflows = one_step, stream, sleeper
     async with (
         tallystick.connect(endpoints, namespace="bench") as client,
         client.worker(*workflows, concurrency=100, ttl_s=LEASE_S) as worker,
