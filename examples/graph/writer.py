@@ -4,7 +4,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 import tallystick
 from examples import model
-from tallystick.integrations.langgraph import TallystickSaver
+from tallystick.integrations.langgraph import run_graph
 
 
 async def draft(state):
@@ -20,14 +20,5 @@ builder = StateGraph(MessagesState).add_sequence([draft, shorten]).add_edge(STAR
 
 @tallystick.workflow(strict=True)
 async def write(agent, topic):
-    @tallystick.step
-    async def run_graph(message):
-        graph = builder.compile(checkpointer=TallystickSaver(agent.client))
-        config = {"configurable": {"thread_id": agent.name}}
-        # If the thread has this message already, an earlier worker began the turn, and the input None continues it.
-        stored = (await graph.aget_state(config)).values.get("messages", [])
-        has_begun = any(each.id == message["id"] for each in stored)
-        state = await graph.ainvoke(None if has_begun else {"messages": [message]}, config, durability="sync")
-        return state["messages"][-1].content
-
-    return await run_graph({"role": "user", "content": topic, "id": await agent.random_id()})
+    state = await run_graph(agent, builder.compile(), {"messages": [("user", topic)]})
+    return state["messages"][-1].content

@@ -2,13 +2,45 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
 
-CURRENT: Final[ContextVar[Scope | None]] = ContextVar("tallystick_run", default=None)
+
+class CurrentScope:
+    """A context variable whose scope an adapter can narrow, if its framework offers no place to enter a scope."""
+
+    def __init__(self) -> None:
+        self.variable: Final[ContextVar[Scope | None]] = ContextVar("tallystick_run", default=None)
+        self.get: Callable[[], Scope | None] = self.variable.get
+        self.set, self.reset = self.variable.set, self.variable.reset
+        self._narrow: ContextVar[Callable[[Scope], Scope] | None] = ContextVar("tallystick_narrow", default=None)
+
+    @property
+    def is_narrowed(self) -> bool:
+        """Whether the running code is within `narrowed_by`."""
+        return self._narrow.get() is not None
+
+    @contextmanager
+    def narrowed_by(self, narrow: Callable[[Scope], Scope]) -> Iterator[None]:
+        """Within the block, let `get` return what a function returns for the scope that the code has entered."""
+        self.get = self._narrowed  # Only programs that need this pay for it.
+        self._narrow.set(narrow)
+        try:
+            yield
+        finally:
+            self._narrow.set(None)
+
+    def _narrowed(self) -> Scope | None:
+        scope, narrow = self.variable.get(), self._narrow.get()
+        return narrow(scope) if scope and narrow else scope
+
+
+CURRENT: Final = CurrentScope()
 """The scope of the running code; None outside a run."""
 
 FRAMEWORK_LOOPS: Final[ContextVar[tuple[object, ...]]] = ContextVar("tallystick_framework_loops", default=())

@@ -118,7 +118,7 @@ class Code:
         return may_catch(self._call, thread)
 
     def _is_own(self, context: contextvars.Context) -> bool:
-        return (scope := context.get(CURRENT)) is not None and scope.run is self._run and not scope.inside
+        return (scope := context.get(CURRENT.variable)) is not None and scope.run is self._run and not scope.inside
 
     def _awaits_call(self, context: contextvars.Context) -> bool:
         """The tasks of a framework's loop wait for its calls, by whatever means."""

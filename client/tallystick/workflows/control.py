@@ -53,6 +53,11 @@ class WorkflowControl:
         self._call_count = 0
         self._overtaken: dict[str, WeakSet[object]] = {}
 
+    @property
+    def output(self) -> StepOutput:
+        """The output of the steps, for an adapter that has scopes of its own."""
+        return self._output
+
     async def call_begins(self, call: Call) -> None:
         self._suspension.count_call(call.caller.scope, 1)
         await self._suspension.check_not_over()

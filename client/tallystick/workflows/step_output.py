@@ -63,6 +63,10 @@ class StepOutput:
         self._output.raise_if_refused(self._label(scope.inside))
         self._completed.add(scope.inside)
 
+    async def flush_all(self) -> None:
+        """Store the output so far, before a result that a framework keeps."""
+        await self._output.flush()
+
     async def withdraw(self, call: Call) -> None:
         """Withdraw the text of a step that has failed for good, before its failure is stored."""
         if call.name in self._steps_with_text:

@@ -2,7 +2,8 @@
 
 `saver.py` has the checkpointer, and `store.py` the store, with its parts in `store_*.py`. `copying.py` copies data from
 other savers and stores, and `effects.py` has `once`, whose steps `effect_calls.py` chooses and whose repeats
-`nested_effects.py` notices. The other modules are the parts of the checkpointer.
+`nested_effects.py` notices. `graph_turn.py` has `run_graph`, and `graph_tasks.py` follows its tasks.
+The other modules are the parts of the checkpointer.
 """
 
 from tallystick.integrations._versions import requires
@@ -19,6 +20,7 @@ with requires("langgraph", {"langgraph": ("1.2.0", "1.3.6"), "langgraph-checkpoi
         list_threads,
     )
     from tallystick.integrations.langgraph.effects import aonce, once
+    from tallystick.integrations.langgraph.graph_turn import run_graph
     from tallystick.integrations.langgraph.saver import TallystickSaver
     from tallystick.integrations.langgraph.store import TallystickStore
 
@@ -35,4 +37,5 @@ __all__ = [
     "copy_threads",
     "list_threads",
     "once",
+    "run_graph",
 ]

@@ -1,4 +1,4 @@
-"""The classes that a saver may create when it loads, and a warning when it writes others."""
+"""The classes that a saver may create when it loads, and warnings about objects that it can't restore."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import dataclasses
 import logging
 import sys
 import typing
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
@@ -17,6 +17,8 @@ from langgraph.checkpoint.serde._msgpack import SAFE_MSGPACK_TYPES
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from typing_extensions import is_typeddict
+
+from tallystick.integrations.langgraph.values import Value
 
 Name: TypeAlias = tuple[str, str]
 """The module and the name of a class, as the serializer stores them."""
@@ -109,26 +111,20 @@ def _annotations(kind: type) -> list[Any]:
 
 
 class Warnings:
-    """Warns once of each class that a saver writes and could not load."""
+    """Warns once of each class that a saver writes and could not load, or whose stored objects don't fit it."""
 
     def __init__(self) -> None:
         self._warned: set[Name] = set()
 
     def check(self, serde: SerializerProtocol, blobs: Iterable[bytes]) -> None:
         """Look at new blobs. No object is created."""
-        inner = serde.serde if isinstance(serde, EncryptedSerializer) else serde
-        allowed = getattr(inner, "_allowed_msgpack_modules", True)
+        _, allowed = _rules(serde)
         if allowed is True or len(self._warned) >= WARNED_TYPES:
             return
         found: dict[Name, bool] = {}
-        for blob in blobs:
-            kind, _, data = blob.partition(b"\0")
-            form, _, cipher = kind.decode().partition("+")
-            if cipher and isinstance(serde, EncryptedSerializer):
-                data = serde.cipher.decrypt(cipher, data)
-            if form == "msgpack":
-                with suppress(ValueError):  # a warning is no reason to refuse a write
-                    _find(data, found, is_validated=False)
+        for data in _packed(serde, blobs):
+            with suppress(ValueError):  # a warning is no reason to refuse a write
+                _find(data, found, is_validated=False)
         new = sorted(found.keys() - SAFE_MSGPACK_TYPES - self._warned)
         if blocked := [name for name in new if name not in (allowed or ())]:
             self._warn(
@@ -144,10 +140,63 @@ class Warnings:
                 "Define them at the top level of a module",
             )
 
+    def check_loaded(
+        self, serde: SerializerProtocol, channels: Iterable[Value], writes: Iterable[tuple[str, str, bytes]]
+    ) -> None:
+        """Create the user's objects in loaded data once more, since the serializer hides that a class refused one."""
+        plain, allowed = _rules(serde)
+        if (allowed is not True and OF_LANGCHAIN.issuperset(allowed or ())) or len(self._warned) >= WARNED_TYPES:
+            return
+
+        def check(code: int, data: bytes) -> None:
+            if code != _SNAPSHOT and code not in _WITH_CLASS:
+                return
+            parts = ormsgpack.unpackb(data, ext_hook=check, option=ormsgpack.OPT_NON_STR_KEYS)
+            if code == _SNAPSHOT or (name := (parts[0], parts[1])) in SAFE_MSGPACK_TYPES or name in self._warned:
+                return
+            if (allowed is True or name in allowed) and not _fits(plain, _imported(name), code, data):
+                self._warned.add(name)
+                _log.warning(
+                    "A stored object no longer fits its class %s, so it was loaded unchecked or incomplete. Give new "
+                    "fields a default, and let the class accept the stored values",
+                    ".".join(name),
+                )
+
+        blobs = [blob for value in channels for blob in value.blobs[value.loaded :]]
+        for data in _packed(serde, [*blobs, *(blob for _, _, blob in writes)]):
+            with suppress(ValueError):
+                check(_SNAPSHOT, data)
+
     def _warn(self, names: list[Name], problem: str, remedy: str) -> None:
         self._warned.update(names)
         classes = ", ".join(".".join(name) for name in names)
         _log.warning("The saver is storing objects of classes that %s: %s. %s", problem, classes, remedy)
+
+
+def _rules(serde: SerializerProtocol) -> tuple[SerializerProtocol, Any]:
+    """Return the serializer without its encryption, and the names that it allows, or True for all."""
+    inner = serde.serde if isinstance(serde, EncryptedSerializer) else serde
+    return inner, getattr(inner, "_allowed_msgpack_modules", True)
+
+
+def _packed(serde: SerializerProtocol, blobs: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the data of those blobs that are MessagePack."""
+    for blob in blobs:
+        kind, _, data = blob.partition(b"\0")
+        form, _, cipher = kind.decode().partition("+")
+        if form == "msgpack":
+            yield serde.cipher.decrypt(cipher, data) if cipher and isinstance(serde, EncryptedSerializer) else data
+
+
+def _fits(serde: SerializerProtocol, kind: Any, code: int, data: bytes) -> bool:
+    """Return False if a class refuses the stored argument (code 0), arguments (1) or fields of an object."""
+    if _holds_data(kind):
+        try:
+            stored = serde.loads_typed(("msgpack", data))[2]
+            kind(stored) if code == 0 else kind(*stored) if code == 1 else kind(**stored)
+        except Exception:  # noqa: BLE001 - a validator may raise anything
+            return False
+    return True
 
 
 def _find(data: bytes, found: dict[Name, bool], *, is_validated: bool) -> Any:

@@ -21,11 +21,10 @@ from pydantic import BaseModel
 
 from tallystick._client import Client
 from tallystick._model.json import JSON
-from tallystick._model.log import Consistency
 from tallystick._model.names import quote
 from tallystick._util.caller_thread import run_with_callbacks
 from tallystick._util.must_await import must_await
-from tallystick.errors import Conflict, Invalid, NotFound, TallystickError, Unavailable
+from tallystick.errors import Conflict, Invalid, TallystickError, Unavailable
 from tallystick.integrations.langgraph import reading, runs
 from tallystick.integrations.langgraph.effect_calls import EffectCall, Slots, Taken, ToolCalls
 from tallystick.integrations.langgraph.history import History
@@ -131,7 +130,7 @@ class _Task:
     async def _wait(self, client: Client, place: Place, checkpoint_id: str) -> None:
         loop = asyncio.get_running_loop()
         end, pause_s, searched = loop.time() + WAIT_S, _FIRST_PAUSE_S, ""
-        read = functools.partial(_newest_id, client, place.agent)
+        read = functools.partial(reading.newest_id, client, place.agent)
         in_flight = self.saver.in_flight
         after_writes = functools.partial(in_flight.after_writes, blocked_thread=self.thread, until_quiet=False)
         while (newest := await after_writes(place.agent, read)) != checkpoint_id:
@@ -206,14 +205,6 @@ def _parts(value: object) -> list[object]:
     if isinstance(value, Mapping):
         return [*value.values()]
     return [*value] if isinstance(value, list | tuple) else []
-
-
-async def _newest_id(client: Client, agent: str) -> str:
-    try:
-        snapshot = await client.agent(agent).read(path="/checkpoint/id", consistency=Consistency.LINEARIZABLE)
-    except NotFound:
-        return ""
-    return str(snapshot.state)
 
 
 async def _has(client: Client, agent: str, checkpoint_id: str) -> bool:

@@ -83,10 +83,13 @@ class InFlight:
 
     async def wait_for_all(self, *, blocked_thread: int | None) -> None:
         """Wait for the writes to all agents, as a load of each would."""
-        with self._lock:
-            agents = sorted({write.agent for write in self._writes})
-        for agent in agents:
+        for agent in sorted(self.agents("")):
             await self.after_writes(agent, lambda: asyncio.sleep(0), blocked_thread=blocked_thread, until_quiet=True)
+
+    def agents(self, prefix: str) -> set[str]:
+        """Return the agents with a prefix to which a write is running."""
+        with self._lock:
+            return {write.agent for write in self._writes if write.agent.startswith(prefix)}
 
     @property
     def has_writes(self) -> bool:

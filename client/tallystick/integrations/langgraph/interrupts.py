@@ -25,6 +25,7 @@ from tallystick._client import Client
 from tallystick._model.json import JSON, decode, encode
 from tallystick._model.log import MAIN, Consistency, Operation
 from tallystick._model.names import quote
+from tallystick._model.question_names import with_yes_and_no
 from tallystick.errors import Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick.integrations._conversations.msgpack import unpack_plain
 from tallystick.integrations.langgraph import checkpoints, reading, values, writes
@@ -91,6 +92,21 @@ def question_of(serde: SerializerProtocol, place: Place, interrupt: Interrupt) -
         response_schema=schema if len(encode(schema)) <= _PART_BYTES else {},
         asked_unix_ms=time.time_ns() // 1_000_000,
     )
+
+
+def schema_with_yes_and_no(question: Question) -> JSON:
+    """Return the schema of a question, with what a typed `yes` and `no` mean if it takes a truth value or decisions."""
+    schema = cast("dict[str, Any]", question.response_schema)
+    actions = question.value.get("action_requests") if isinstance(question.value, dict) else None
+    listed = schema.get("properties", {}).get("decisions")
+    count = len(actions) if isinstance(actions, list) else listed.get("minItems", 0) if isinstance(listed, dict) else 0
+    single: list[Any] = [{"type": "approve"}, {"type": "reject"}]
+    several: list[Any] = [{"decisions": [each] * count} for each in single]
+    is_decision = b'"approve"' in encode(schema)  # Any other object with optional fields would fit too.
+    for yes, no in [(True, False), *([single, several] if is_decision else [])]:
+        with suppress(Invalid):
+            return with_yes_and_no(schema, yes=check_answer(question, yes), no=no)
+    return schema
 
 
 def _shown(value: object) -> JSON:

@@ -13,7 +13,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from tallystick._client import Client
 from tallystick._model.log import Consistency
 from tallystick._model.names import unquote
-from tallystick.errors import Conflict
+from tallystick.errors import Conflict, NotFound
 from tallystick.integrations.langgraph import items, values, writes
 from tallystick.integrations.langgraph.checkpoints import ATTEMPTS
 from tallystick.integrations.langgraph.history import Entry, History, HistoryChanged
@@ -215,3 +215,12 @@ class Listing:
         except HistoryChanged:
             left = [await get(client, self._cache, match.place.agent, match.entry.id) for match in matches]
             return [found for found in left if found is not None]
+
+
+async def newest_id(client: Client, agent: str) -> str:
+    """Return the id of the newest checkpoint, or ""."""
+    try:
+        snapshot = await client.agent(agent).read(path="/checkpoint/id", consistency=Consistency.LINEARIZABLE)
+    except NotFound:
+        return ""
+    return str(snapshot.state)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import random
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -23,7 +24,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.checkpoint.serde.types import ERROR, RESUME
 from langgraph.pregel import Pregel
-from langgraph.types import Command
+from langgraph.types import Command, Interrupt
 
 from tallystick._client import Client
 from tallystick.errors import Conflict, Invalid, TallystickError, Unavailable
@@ -51,17 +52,21 @@ from tallystick.integrations.langgraph.writes import TaskWrites
 
 Graph: TypeAlias = "Pregel[Any, Any, Any, Any]"
 
+BeforeWrite: TypeAlias = Callable[[Place, str, Sequence[Interrupt], int], Awaitable[bool]]
+"""Gets the task of a write, or "", with its interrupts and its number of answers. It returns whether to store it."""
+
 _WRITING: Final = ("put", "aput", "put_writes", "aput_writes")
 
 
 class SaverParts(NamedTuple):
-    """What effects and copies need of a saver."""
+    """What effects, copies and `run_graph` need of a saver."""
 
     connection: Connection
     names: Names
     in_flight: InFlight
     running_tasks: RunningTasks
     stored_values: Callable[[Client, Place, str], Awaitable[Sequence[object]]]
+    for_workflow: Callable[[BeforeWrite], TallystickSaver]
 
 
 class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
@@ -100,6 +105,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         self._warnings = allowed.Warnings()
         self._names = Names(prefix)
         self._asks = questions
+        self._before_write: BeforeWrite | None = None
         self._cache = Cache()
         self._histories: Recent[deltas.Known] = Recent()
         self._in_flight = InFlight()
@@ -137,6 +143,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             before: only those with a lower id than this one.
         """
         listing = self._listing(config, filter, before, limit)
+        self._connection.run(self._after_writes(_thread_id(config), threading.get_ident()))
         while (page := self._connection.run(listing.next_page)) is not None:
             for place, found in page:
                 yield self._tuple(place, found)
@@ -151,6 +158,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
     ) -> AsyncIterator[CheckpointTuple]:
         """Do the same as `list`."""
         listing = self._listing(config, filter, before, limit)
+        await self._connection.call(self._after_writes(_thread_id(config), None))
         while (page := await self._connection.call(listing.next_page)) is not None:
             for place, found in page:
                 yield self._tuple(place, found)
@@ -253,11 +261,11 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
 
     def delete_thread(self, thread_id: str) -> None:
         """Delete a thread with its subgraphs, questions and results of effects."""
-        self._connection.run(self._prune([thread_id], "delete"))
+        self._connection.run(self._prune([thread_id], "delete", threading.get_ident()))
 
     async def adelete_thread(self, thread_id: str) -> None:
         """Do the same as `delete_thread`."""
-        await self._connection.call(self._prune([thread_id], "delete"))
+        await self._connection.call(self._prune([thread_id], "delete", None))
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """Remove old checkpoints of threads, with their data.
@@ -269,11 +277,11 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         Raises:
             Conflict: a run kept writing to a thread.
         """
-        self._connection.run(self._prune(thread_ids, strategy))
+        self._connection.run(self._prune(thread_ids, strategy, threading.get_ident()))
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """Do the same as `prune`."""
-        await self._connection.call(self._prune(thread_ids, strategy))
+        await self._connection.call(self._prune(thread_ids, strategy, None))
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Remove the checkpoints whose metadata has one of these as `run_id`, with their data.
@@ -282,11 +290,11 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             Invalid: a delta channel of the newest remaining checkpoint of a thread needs one of them.
             Conflict: a run kept writing to a thread.
         """
-        self._connection.run(self._delete_runs(run_ids))
+        self._connection.run(self._delete_runs(run_ids, threading.get_ident()))
 
     async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Do the same as `delete_for_runs`."""
-        await self._connection.call(self._delete_runs(run_ids))
+        await self._connection.call(self._delete_runs(run_ids, None))
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         """Copy a thread with its history. The copy of a thread that does not exist is empty.
@@ -294,11 +302,11 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         Raises:
             AlreadyExists: the target exists.
         """
-        self._connection.run(self._copy(source_thread_id, target_thread_id))
+        self._connection.run(self._copy(source_thread_id, target_thread_id, threading.get_ident()))
 
     async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         """Do the same as `copy_thread`."""
-        await self._connection.call(self._copy(source_thread_id, target_thread_id))
+        await self._connection.call(self._copy(source_thread_id, target_thread_id, None))
 
     def wait_for_answers(self, config: RunnableConfig, *, timeout_s: float | None = None) -> Command[Any] | None:
         """Wait until all interrupts of a thread are answered, and return the command that resumes it.
@@ -319,11 +327,11 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             TimeoutError: an answer is missing.
             NotFound: a question has ended: the thread was resumed otherwise or deleted, or the question was withdrawn.
         """
-        return self._connection.run(self._answers(config, timeout_s))
+        return self._connection.run(self._answers(config, timeout_s, threading.get_ident()))
 
     async def await_for_answers(self, config: RunnableConfig, *, timeout_s: float | None = None) -> Command[Any] | None:
         """Do the same as `wait_for_answers`."""
-        return await self._connection.call(self._answers(config, timeout_s))
+        return await self._connection.call(self._answers(config, timeout_s, None))
 
     def resume(self, graph: Graph, command: Command[Any] | None, config: RunnableConfig, **options: Any) -> Any:
         """Claim an interrupted thread, and return `graph.invoke(command, config, **options)`.
@@ -398,7 +406,28 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         await super().aclose()
 
     def _parts(self) -> SaverParts:
-        return SaverParts(self._connection, self._names, self._in_flight, self._running_tasks, self._stored_values)
+        return SaverParts(
+            self._connection, self._names, self._in_flight, self._running_tasks, self._stored_values, self._for_workflow
+        )
+
+    def _for_workflow(self, before_write: BeforeWrite) -> TallystickSaver:
+        """Return a saver that shares everything with this one, but leaves the questions to a workflow."""
+        saver = copy.copy(self)
+        vars(saver).update(_asks=False, _before_write=before_write)
+        return saver
+
+    def _after_writes(self, thread_id: object, blocked_thread: int | None) -> Work[None]:
+        """Wait for the writes that this saver is sending to a thread, or with None to any thread."""
+
+        async def work(client: Client) -> None:
+            prefix = "" if thread_id is None else self._names.thread(thread_id)
+            # LangGraph begins each write when the last one has ended. A request gives it the time for that.
+            agents = {self._names.place(thread_id).agent} if prefix else set()
+            for agent in sorted(agents | self._in_flight.agents(prefix), reverse=True):  # Subgraphs end first.
+                read = partial(reading.newest_id, client, agent)
+                await self._in_flight.after_writes(agent, read, blocked_thread=blocked_thread, until_quiet=True)
+
+        return work
 
     async def _stored_values(self, client: Client, place: Place, checkpoint_id: str) -> Sequence[object]:
         """Return the values of a checkpoint, with those of its delta channels and the results of its tasks."""
@@ -453,7 +482,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         runs.begin(config, run)
         # A subclass may rely on a write being stored when the inherited method returns.
         is_inherited = all(getattr(type(self), name) is getattr(TallystickSaver, name) for name in _WRITING)
-        if is_inherited and (loop := loop_of(self, config)) is not None:
+        if is_inherited and self._before_write is None and (loop := loop_of(self, config)) is not None:
             sender = Sender(self._cache, self._histories, place, run)
             run.backlog = Backlog(loop, place.agent, self._connection, self._in_flight, sender.send)
 
@@ -463,6 +492,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             checkpoint, metadata = (values.load(serde, blob) for blob in found.record)
             channels = {name: values.load_channel(serde, channel.value) for name, channel in found.channels.items()}
             pending = [(task_id, channel, values.load(serde, blob)) for task_id, channel, blob in found.writes]
+        self._warnings.check_loaded(serde, (each.value for each in found.channels.values()), found.writes)
         checkpoint["channel_values"] = channels
         parent = config_of(place, found.parent) if found.parent else None
         return CheckpointTuple(config_of(place, found.id), checkpoint, metadata, parent, pending)
@@ -495,6 +525,8 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             run.queued = runs.Queued(serialized.id, serialized.values)
 
         async def work(client: Client) -> None:
+            if self._before_write and not await self._before_write(place, "", (), 0):
+                return
             try:
                 await checkpoints.put(client, self._cache, place, serialized, rule)
             except Conflict:
@@ -560,12 +592,14 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         blobs = [(channel, values.dump(self.serde, value)) for channel, value in pairs]
         self._warnings.check(self.serde, [blob for _, blob in blobs])
         call = TaskWrites(checkpoint_id, task_id, task_path, blobs, {} if run is None else run.marks(checkpoint_id))
-        raised = interrupts.open_interrupts((task_id, *pair) for pair in pairs).get(task_id, ()) if self._asks else ()
-        questions = [interrupts.question_of(self.serde, place, each) for each in raised]
+        raised = interrupts.open_interrupts((task_id, *pair) for pair in pairs).get(task_id, ())
+        questions = [interrupts.question_of(self.serde, place, each) for each in raised if self._asks]
         answers = max((len(value) for name, value in pairs if name == RESUME and isinstance(value, list)), default=0)
 
         async def work(client: Client) -> None:
             if run is not None and (run.is_refused or self._lost_in_subgraph(place, pairs)):
+                return
+            if self._before_write and not await self._before_write(place, task_id, raised, answers):
                 return
             await interrupts.put_writes(client, self._cache, place, call, questions, answers)
             if run is not None and questions and not place.ns:
@@ -595,9 +629,10 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
                 histories[name]["seed"] = values.load_channel(self.serde, seed)
             for task_id, name, blob in found:
                 histories[name]["writes"].append((task_id, name, values.load(self.serde, blob)))
+        self._warnings.check_loaded(self.serde, seeds.values(), found)
         return histories
 
-    def _prune(self, thread_ids: Sequence[str], strategy: str) -> Work[None]:
+    def _prune(self, thread_ids: Sequence[str], strategy: str, blocked_thread: int | None) -> Work[None]:
         if strategy not in ("keep_latest", "delete"):
             raise Invalid(
                 f"the strategy is 'keep_latest' or 'delete', not {strategy!r}", metadata={"field": "strategy"}
@@ -606,6 +641,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
 
         async def work(client: Client) -> None:
             for thread_id in ids:
+                await self._after_writes(thread_id, blocked_thread)(client)
                 if strategy == "delete":
                     await removal.delete_thread(client, self._names, thread_id)
                 else:
@@ -615,21 +651,34 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
 
         return work
 
-    def _delete_runs(self, run_ids: Sequence[str]) -> Work[None]:
+    def _delete_runs(self, run_ids: Sequence[str], blocked_thread: int | None) -> Work[None]:
         ids = set(_ids("run_ids", run_ids))
-        return lambda client: removal.delete_runs(client, self._names, self.serde, ids)
 
-    def _copy(self, source_id: str, target_id: str) -> Work[None]:
         async def work(client: Client) -> None:
+            await self._after_writes(None, blocked_thread)(client)
+            await removal.delete_runs(client, self._names, self.serde, ids)
+
+        return work
+
+    def _copy(self, source_id: str, target_id: str, blocked_thread: int | None) -> Work[None]:
+        async def work(client: Client) -> None:
+            await self._after_writes(source_id, blocked_thread)(client)
             await removal.copy_thread(client, self._names, str(source_id), str(target_id))
             if self._asks:
                 await interrupts.ask_open(client, self._cache, self.serde, self._names.place(target_id))
 
         return work
 
-    def _answers(self, config: RunnableConfig, timeout_s: float | None) -> Work[Command[Any] | None]:
+    def _answers(
+        self, config: RunnableConfig, timeout_s: float | None, blocked_thread: int | None
+    ) -> Work[Command[Any] | None]:
         place = self._names.place(config["configurable"]["thread_id"])
-        return lambda client: interrupts.wait(client, self._cache, self.serde, place, timeout_s)
+
+        async def work(client: Client) -> Command[Any] | None:
+            await self._after_writes(place.thread_id, blocked_thread)(client)
+            return await interrupts.wait(client, self._cache, self.serde, place, timeout_s)
+
+        return work
 
 
 def parts_of(saver: TallystickSaver) -> SaverParts:
@@ -647,6 +696,10 @@ def _is_output(call: Call) -> bool:
     """Return whether writes are only the small output of a task. Others have further work, and go side by side."""
     channels = [channel for channel, _ in call.content.writes] if isinstance(call.content, TaskWrites) else []
     return call.size_bytes < BATCH_BYTES and interrupts.NO_OUTPUT.isdisjoint(channels)
+
+
+def _thread_id(config: RunnableConfig | None) -> object:
+    return (config or {}).get("configurable", {}).get("thread_id")
 
 
 def _ids(field: str, given: Sequence[str]) -> Sequence[str]:

@@ -1,0 +1,270 @@
+"""Give each task, tool call and model call under `run_graph` a scope of its own. They are called parts here.
+
+A part is no step, since the saver stores its result. Its scope gives it an effect key and a place in the output, and
+identifies the steps that it calls. LangChain's callbacks say when a part begins and ends, also in subagents, and its
+config says which part the current code belongs to. The names of the scopes are a format.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import threading
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final, cast
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.outputs import LLMResult
+from langchain_core.runnables.config import var_child_runnable_config
+from langgraph.constants import TAG_NOSTREAM
+from langgraph.errors import GraphBubbleUp, GraphInterrupt
+from pydantic_core import to_jsonable_python
+
+from tallystick._util.caller_thread import running_loop
+from tallystick.errors import Invalid
+from tallystick.integrations._loops import LoopOptions
+from tallystick.runs.current import CURRENT
+from tallystick.runs.identity import call_digest, call_name
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.retry import RetryPolicy
+from tallystick.runs.scope import Caller, Scope
+from tallystick.workflows.emit import emit
+from tallystick.workflows.execution import Execution
+from tallystick.workflows.values import Suspended
+
+_NS: Final = "langgraph_checkpoint_ns"
+_TASK_IDS: Final = re.compile(r":[^|]*")
+
+
+@dataclass(eq=False)
+class Part:
+    """One attempt at a part.
+
+    Attributes:
+        ns, task: LangGraph's name for its task, and the name of that task's scope.
+        outer: the scope that has called it.
+        request: a digest of the call with its arguments, by which its retry is known.
+        inner: the calls that it has begun.
+    """
+
+    label: str
+    ns: str
+    task: str
+    scope: Scope
+    outer: Scope
+    retry: RetryPolicy
+    model: str = ""
+    request: str = ""
+    is_in_step: bool = False
+    is_silent: bool = False
+    has_tokens: bool = False
+    timer: asyncio.TimerHandle | None = None
+    inner: list[UUID] = field(default_factory=list)
+
+
+class GraphTasks(BaseCallbackHandler):
+    """The parts of one invocation of a graph. Any thread may call the callbacks.
+
+    Attributes:
+        failed: by the id of each error, the error and the innermost part that it has ended.
+        interrupted_steps: the ids of the interrupts that were raised inside a step.
+    """
+
+    run_inline = raise_error = True
+
+    def __init__(self, scope: Scope, turn: str, options: LoopOptions) -> None:
+        self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
+        self.interrupted_steps: Final[set[str]] = set()
+        self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
+        self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
+        self._parts: dict[object, Part] = {}
+        """The part that each of LangChain's runs belongs to, and the part of each task by its `ns`."""
+        self._open: dict[UUID, Part] = {}
+        self._failed_names: dict[tuple[Scope, str], list[str]] = {}
+        self._callers: dict[str, Scope] = {}
+        self._lock = threading.Lock()
+        self._limit, self._late = asyncio.timeout(None), self._root
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Let the block invoke the graph. It ends with `TimeoutError` if a call exceeds its `timeout_s`."""
+        try:
+            with CURRENT.narrowed_by(self._scope_of_code):
+                async with self._limit:
+                    yield
+        except TimeoutError:
+            if not self._limit.expired():
+                raise
+            late = self._late
+            error = TimeoutError(
+                f"{late.label} took longer than {late.retry.timeout_s} s; its effect may have happened"
+            )
+            self.failed[id(error)] = (error, late)
+            raise error from None
+        finally:
+            for run_id in list(self._open):
+                self._end(run_id, asyncio.CancelledError())
+
+    def on_chain_start(self, *_: Any, run_id: UUID, **event: Any) -> None:
+        parent, outer = self._caller(event)
+        if (metadata := event.get("metadata") or {}).get(_NS, parent.ns) == parent.ns:
+            self._parts[run_id] = parent
+        elif parent.is_in_step or outer is not parent.scope:
+            raise Invalid(
+                "under run_graph, a step can't invoke a graph or a @task. LangGraph counts them, and would mix up "
+                "their results once that step is skipped. Remove @step, since their tasks are durable already"
+            )
+        else:
+            self._begin(run_id, parent, self._task(outer, metadata), None)
+
+    def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **event: Any) -> None:
+        identity = event.get("tool_call_id") or event.get("inputs") or input_str
+        self._begin_call(run_id, event, f"tool/{serialized.get('name')}", identity, self._options.tool)
+
+    def on_llm_start(self, *_: Any, run_id: UUID, **event: Any) -> None:
+        part = self._begin_call(run_id, event, "model", None, self._options.model)
+        part.model = (event.get("metadata") or {}).get("ls_model_name") or ""
+        part.is_silent = TAG_NOSTREAM in (event.get("tags") or ())
+
+    def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
+        text = token if chunk is None else chunk.text
+        if text and (part := self._open.get(run_id)) and not part.is_silent:
+            part.has_tokens = True
+            with part.scope.entered():
+                emit(str(text))
+
+    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
+        if (part := self._open.get(run_id)) and any(response.generations):
+            reply = response.generations[0][0]
+            if not part.has_tokens:
+                self.on_llm_new_token(reply.text, run_id=run_id)
+            if used := getattr(getattr(reply, "message", None), "usage_metadata", None):
+                with part.scope.entered():
+                    self._options.report(part.model, used["input_tokens"], used["output_tokens"])
+        self._end(run_id, None)
+
+    def on_chain_end(self, *_: Any, run_id: UUID, **_event: Any) -> None:
+        self._end(run_id, None)
+
+    def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        self._end(run_id, error)
+
+    on_retriever_start = on_chain_start
+    on_chat_model_start = on_llm_start
+    on_tool_end = on_chain_end
+    on_tool_error = on_llm_error = on_chain_error
+
+    def _scope_of_code(self, entered: Scope) -> Scope:
+        config = var_child_runnable_config.get() or {}
+        part = self._parts.get(getattr(config.get("callbacks"), "parent_run_id", None))
+        if part is None and _NS in (metadata := config.get("metadata") or {}):  # The code has replaced the callbacks.
+            part = self._parts.get(metadata[_NS]) or self._task(entered, metadata, is_watched=False)
+        return _innermost(part or self._root, entered)
+
+    def _caller(self, event: Mapping[str, Any]) -> tuple[Part, Scope]:
+        parent = self._parts.get(event.get("parent_run_id"), self._root)
+        return parent, _innermost(parent, CURRENT.variable.get() or self._root.scope)
+
+    def _task(self, outer: Scope, metadata: Mapping[str, Any], *, is_watched: bool = True) -> Part:
+        """A task is known by its place, since its id changes after a crash if its checkpoint wasn't stored."""
+        ns, label = metadata[_NS], f"task/{metadata['langgraph_node']}"
+        place = [_TASK_IDS.sub("", ns) if is_watched else ns, metadata["langgraph_step"], metadata["langgraph_path"]]
+        if self._callers.setdefault(outer.inside, outer) is not outer:
+            warn_once(
+                f"a retry has started the subgraph or @task around {label} again, so its effects get new keys and may "
+                "happen twice. Leave such retries to run_graph, which continues where the error was"
+            )
+        tasks = self._scope(outer, _tasks_in(outer))
+        digest = call_digest(label, self._turn if outer is self._root.scope else outer.inside, _json(place))
+        scope = self._scope(tasks, call_name(self._run.name, label, digest, 1))
+        scope.may_suspend &= is_watched
+        part = self._parts[ns] = Part(label, ns, scope.inside, scope, outer, self._options.model)
+        return part
+
+    def _begin_call(
+        self, run_id: UUID, event: Mapping[str, Any], label: str, identity: object, retry: RetryPolicy
+    ) -> Part:
+        """Equal calls are counted. One that follows a failed one is its retry, and gets its name and so its key."""
+        parent, outer = self._caller(event)
+        digest = call_digest(label, outer.inside, _json(identity))
+        request = call_digest(label, digest, _json(event.get("inputs")))
+        with self._lock:
+            failed = self._failed_names.get((outer, request))
+            name = failed.pop() if failed else call_name(self._run.name, label, digest, outer.counts.next(digest))
+        part = Part(label, parent.ns, parent.task, self._scope(outer, name), outer, retry)
+        part.request, part.is_in_step = request, parent.is_in_step or outer is not parent.scope
+        self._begin(run_id, parent, part, retry.timeout_s)
+        return part
+
+    def _scope(self, outer: Scope, name: str) -> Scope:
+        scope = Scope(self._run, name, Caller(outer, is_thread=False, handling=None))
+        scope.effect_key, scope.may_suspend = "", outer.may_suspend
+        outer.record_call(name)
+        # LangGraph skips finished tasks, so a replay that doesn't ask for their steps hasn't diverged.
+        scope.record_call(_tasks_in(scope))
+        return scope
+
+    def _begin(self, run_id: UUID, parent: Part, part: Part, timeout_s: float | None) -> None:
+        def expire() -> None:
+            if not self._limit.expired():
+                self._late = part
+                self._limit.reschedule(0)
+
+        def begin() -> None:
+            self._execution.suspension.count_call(part.outer, 1)
+            part.timer = self._run.loop.call_later(timeout_s, expire) if timeout_s else None
+
+        if self._execution.suspension.over.done():  # LangGraph would pass a suspension to a node's error handler.
+            raise Suspended
+        self._parts[run_id] = self._open[run_id] = part
+        if part.ns == parent.ns:
+            parent.inner.append(run_id)
+        self._on_loop(begin)
+
+    def _end(self, run_id: UUID, error: BaseException | None) -> None:
+        if (part := self._open.pop(run_id, None)) is None:
+            return
+        for inner in part.inner:  # A cancelled call may not report its end.
+            self._end(inner, asyncio.CancelledError())
+        scope, suspension = part.scope, self._execution.suspension
+        if isinstance(error, GraphInterrupt) and scope.failures.is_of_calls(error):
+            self.interrupted_steps.update(each.id for each in error.args[0])
+        if has_failed := error is not None and not isinstance(error, GraphBubbleUp):
+            with self._lock:
+                self.failed.setdefault(id(error), (cast("BaseException", error), part))
+                self._failed_names.setdefault((part.outer, part.request), []).append(scope.inside)
+
+        def end() -> None:
+            suspension.count_call(part.outer, -1)
+            if part.timer is not None:
+                part.timer.cancel()
+            if error is not None and not suspension.over.done():
+                for failure in scope.failures.that_ended(error):  # The part's next attempt makes these calls again.
+                    self._run.replay.notes.withdraw(failure.notes)
+                if has_failed and scope.attempt:
+                    self._execution.control.output.begin_attempt(scope, 0)  # This withdraws its text.
+
+        self._on_loop(end)
+
+    def _on_loop(self, function: Callable[[], None]) -> None:
+        if running_loop() is self._run.loop:
+            function()
+        else:
+            self._run.loop.call_soon_threadsafe(function)
+
+
+def _innermost(part: Part, entered: Scope) -> Scope:
+    """Return the scope of a part, unless its code has entered a step."""
+    return part.scope if entered in part.scope.chain else entered
+
+
+def _tasks_in(scope: Scope) -> str:
+    """Return the name of the scope around all tasks of the graphs that a scope invokes."""
+    return f"{scope.inside.removesuffix('/tasks')}/tasks"
+
+
+def _json(value: object) -> Any:
+    return to_jsonable_python(value, bytes_mode="base64", fallback=lambda other: type(other).__name__)

@@ -1,0 +1,288 @@
+"""`run_graph`: one turn of a graph in a workflow.
+
+A first step stores the checkpoint at which the turn begins. Each further step runs the graph until it ends or is
+interrupted, and the questions are asked between those steps. The turn's checkpoints have its name in their metadata.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, TypedDict, cast
+
+from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import merge_configs
+from langgraph.channels import LastValue
+from langgraph.types import Command, Interrupt, StateSnapshot
+from pydantic import BaseModel
+
+from tallystick._model.digests import digest_of
+from tallystick.agents.agent import Agent
+from tallystick.errors import Conflict, Invalid, NotFound
+from tallystick.integrations._loops import ONE_ATTEMPT, Loop, LoopOptions, Price, StepOptions, open_loop
+from tallystick.integrations.langgraph import interrupts
+from tallystick.integrations.langgraph.configs import checkpoint_id_of
+from tallystick.integrations.langgraph.graph_tasks import GraphTasks
+from tallystick.integrations.langgraph.names import Place
+from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
+from tallystick.runs.current import CURRENT
+from tallystick.runs.previews import error_line
+from tallystick.runs.scope import Scope, outside_runs
+from tallystick.workflows.execution import Execution, execution_of
+
+_TURN: Final = "tallystick_turn"
+_NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
+
+logger = logging.getLogger(__name__)
+
+
+async def run_graph(
+    agent: Agent,
+    graph: Graph,
+    input: object,  # noqa: A002 - LangGraph's name
+    config: RunnableConfig | None = None,
+    *,
+    context: object = None,
+    key: str | int | None = None,
+    model_calls: StepOptions | None = None,
+    tool_calls: StepOptions | None = None,
+    price: Price | None = None,
+    allowed_types: Iterable[type | tuple[str, str]] = (),
+) -> Any:
+    """Run one turn of a compiled graph in a workflow, and return the graph's output.
+
+    A finished task of the graph isn't repeated after a crash. Interrupts become questions and suspend the run.
+
+    Example:
+        @tallystick.workflow
+        async def turn(agent, text):
+            state = await run_graph(agent, graph, {"messages": [("user", text)]})
+            return state["messages"][-1].text
+
+    Args:
+        agent: The agent of the workflow.
+        graph: It has no checkpointer, or a `TallystickSaver`.
+        input, config, context: As for `graph.ainvoke`. The default `thread_id` is the agent's name.
+        key: Distinguishes calls that overlap. With a key, the default `thread_id` is `AGENT/KEY`.
+        model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
+        tool_calls: A step's options for tools, which get one attempt by default.
+        price: The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars
+            for a call from the model's name and those two counts.
+        allowed_types: Your own classes in the state, if the graph has no checkpointer. See `TallystickSaver`.
+
+    Raises:
+        Conflict: Another turn has continued the thread since this one began.
+        Invalid: The caller is no async workflow, or the graph has breakpoints or another kind of checkpointer.
+        NotFound: A replay needs the turn's last checkpoint, which has been removed.
+    """
+    scope, config = CURRENT.get(), config or {}
+    if scope is None or execution_of(scope) is None or CURRENT.is_narrowed:
+        raise Invalid("call run_graph in a workflow. Elsewhere, and for a subgraph, use graph.ainvoke")
+    if input is None or isinstance(input, Command) or checkpoint_id_of(config):
+        raise Invalid(
+            "run_graph begins a turn and resumes it by itself. Pass an input, and no Command or checkpoint_id"
+        )
+    for each in (graph, *dict(graph.get_subgraphs(recurse=True)).values()):
+        if getattr(each, "interrupt_before_nodes", None) or getattr(each, "interrupt_after_nodes", None):
+            raise _breakpoint_error()
+    saver = graph.checkpointer or TallystickSaver(agent.client, allowed_types=allowed_types)
+    if not isinstance(saver, TallystickSaver):
+        raise Invalid("compile the graph for run_graph without a checkpointer, or with a TallystickSaver")
+    default: RunnableConfig = {"configurable": {"thread_id": agent.name if key is None else f"{agent.name}/{key}"}}
+    thread_id = str(merge_configs(default, graph.config, config)["configurable"]["thread_id"])
+    options = LoopOptions(model_calls, tool_calls, price)
+    with open_loop(graph.get_name(), key) as loop:
+        return await _Turn(scope, loop, graph, saver, options, config, context).run(thread_id, input)
+
+
+class _Asked(TypedDict):
+    """An interrupt as it is stored. `key` has its id and the number of its task's answers, since ids can repeat."""
+
+    key: str
+    task: str
+    is_in_step: bool
+    value: Any
+    schema: Any
+
+
+class _Turn:
+    def __init__(
+        self,
+        scope: Scope,
+        loop: Loop,
+        graph: Graph,
+        saver: TallystickSaver,
+        options: LoopOptions,
+        config: RunnableConfig,
+        context: object,
+    ) -> None:
+        self._scope, self._loop, self._options, self._config, self._context = scope, loop, options, config, context
+        self._execution = cast("Execution", scope.run.execution)
+        self._name = digest_of([scope.run.name, scope.inside, loop.id])
+        self._saver = parts_of(saver).for_workflow(self._before_write)
+        self._graph = graph.copy({"checkpointer": self._saver})
+        self._thread_id = self._start = ""
+        self._raised: dict[str, tuple[Place, Interrupt]] = {}
+        self._origins: dict[str, tuple[str, int]] = {}
+
+    async def run(self, thread_id: str, given: object) -> Any:
+        async def begin() -> list[str]:
+            newest = await self._saver.aget_tuple({"configurable": {"thread_id": thread_id}})
+            return [thread_id, newest.checkpoint["id"] if newest else ""]
+
+        call = partial(self._loop.call, retry=ONE_ATTEMPT, may_suspend=True)
+        self._thread_id, self._start = await call("graph.begin", 0, begin)
+        answers: dict[str, Any] = {}
+        in_steps: set[str] = set()
+        for number in itertools.count():
+            end = await call("graph.run", number, partial(self._advance, given, answers))
+            if not (asked := end["interrupts"]):
+                break
+            if any(each["task"] in in_steps for each in asked):
+                raise Invalid(
+                    "a node interrupts again after an interrupt inside a step. LangGraph would mix up the answers "
+                    "once that step is skipped. Call interrupt outside steps, or use agent.ask"
+                )
+            in_steps.update(each["task"] for each in asked if each["is_in_step"])
+            calls = [call("graph.interrupt", [number, at], partial(self._ask, each)) for at, each in enumerate(asked)]
+            answers = dict(zip([each["key"] for each in asked], await asyncio.gather(*calls), strict=True))
+        return await self._output(end["checkpoint"])
+
+    async def _ask(self, asked: _Asked) -> object:
+        return await cast("Agent", self._scope.run.given_agent).ask(asked["value"], response_schema=asked["schema"])
+
+    async def _advance(self, given: object, answers: Mapping[str, Any]) -> dict[str, Any]:
+        """Run the graph until it ends or has new interrupts. Each of its parts has its own number of attempts."""
+        scope, failures = cast("Scope", CURRENT.get()), Counter[str]()
+        if answers:
+            await scope.run.replay.log.store_begin(scope.inside)
+        # An answer that the graph has stored would count for its next interrupt, so in doubt it has to ask again first.
+        due = [*answers] if scope.attempt == 1 else []
+        while True:
+            resume: object = Command(resume={key.partition(":")[0]: answers[key] for key in due}) if due else None
+            value = resume if await self._has_begun() else await self._with_tool_results(given)
+            tasks = GraphTasks(scope, self._name, self._options)
+            try:
+                asked = await self._invoke(value, tasks)
+            except Exception as error:
+                if not await self._pause(error, tasks, failures):
+                    raise
+                due = []
+                continue
+            if due or not (due := [each["key"] for each in asked if each["key"] in answers]):
+                break
+        state = await self._state()
+        self._check_own(state.metadata or {}, may_be_edited=True)
+        if state.next and not asked:
+            raise _breakpoint_error()
+        return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked}
+
+    async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
+        self._raised, self._origins = {}, {}
+        config = merge_configs(self._config, self._at(), {"callbacks": [tasks], "metadata": {_TURN: self._name}})
+        async with tasks.running():  # The mode "messages" makes models stream, and `tasks` emits their tokens.
+            stream = self._graph.astream(
+                value, config, context=self._context, stream_mode="messages", durability="sync"
+            )
+            async for _ in stream:
+                pass
+        asked: list[_Asked] = []
+        for id_, (place, raised) in self._raised.items():
+            question, (task, count) = interrupts.question_of(self._saver.serde, place, raised), self._origins[id_]
+            schema, is_in_step = interrupts.schema_with_yes_and_no(question), id_ in tasks.interrupted_steps
+            key = f"{id_}:{count}"
+            asked.append(_Asked(key=key, task=task, is_in_step=is_in_step, value=question.value, schema=schema))
+        return asked
+
+    async def _pause(self, error: Exception, tasks: GraphTasks, failures: Counter[str]) -> bool:
+        """Wait for the next attempt at the part that has raised an error, or return False if it gets none."""
+        if id(error) not in tasks.failed:
+            return False
+        (_, part), calls, run = tasks.failed[id(error)], self._execution.store.calls, self._scope.run
+        number = failures[part.task] = failures[part.task] + 1
+        if (pause_s := part.retry.pause_s(error, number, calls.runtime.rng)) is None:
+            return False
+        text, what = "%s of agent %s failed (%s), attempt %d of %d: next one in %.1f s", error_line(error, calls.guard)
+        logger.warning(text, part.label, run.agent[1], what, number, part.retry.attempts, pause_s)
+        await asyncio.sleep(0 if run.replay.skips_pauses else pause_s)
+        return True
+
+    async def _before_write(self, place: Place, task: str, raised: Sequence[Interrupt], answers: int) -> bool:
+        """Store a task's output before its result. Return False if the run has left this worker."""
+        run, over = self._scope.run, self._execution.suspension.over
+        for each in raised:  # The task of a subgraph writes it first, and then the tasks around it.
+            self._origins.setdefault(each.id, (task, answers))
+            if not place.ns:
+                self._raised[each.id] = (place, each)
+        if not over.done():
+            flushing = self._execution.control.output.flush_all()
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(flushing, run.loop))
+        return not over.done()
+
+    async def _has_begun(self) -> bool:
+        found = await self._saver.aget_tuple(self._at())
+        if (found.checkpoint["id"] if found else "") == self._start:
+            return False
+        while found and found.parent_config and found.metadata.get("source") == "update":
+            found = await self._saver.aget_tuple(found.parent_config)
+        self._check_own(found.metadata if found else {})
+        return True
+
+    def _check_own(self, metadata: Mapping[str, object], *, may_be_edited: bool = False) -> None:
+        if metadata.get(_TURN) != self._name and not (may_be_edited and metadata.get("source") == "update"):
+            raise Conflict(
+                f"this turn can't continue, since thread {self._thread_id!r} has had another turn or was deleted. "
+                "Check which of its effects have happened, and send its message again in a new run"
+            )
+
+    async def _with_tool_results(self, given: Any) -> Any:
+        """Add results for the tool calls that an unfinished turn has left open, since models refuse such calls."""
+        newest = await self._state()
+        if not (newest.tasks and isinstance(newest.values, dict) and isinstance(given, Mapping | BaseModel)):
+            return given
+        for name, messages in (await self._state(self._start)).values.items():  # This lacks the results of its tasks.
+            is_added_to = isinstance(messages, list) and not isinstance(self._graph.channels[name], LastValue)
+            if is_added_to and (results := _missing_results(messages, newest.values[name][len(messages) :])):
+                own = dict(given).get(name, [])
+                given = {**dict(given), name: results + (own if isinstance(own, list) else [own])}
+        return given
+
+    async def _output(self, checkpoint_id: str) -> Any:
+        """The run stores only the id, since the state has the whole conversation."""
+        with self._execution.suspension.calling(self._scope), self._scope.order.looking(), outside_runs():
+            state = await self._state(checkpoint_id)
+        if state.metadata is None:
+            raise NotFound(
+                f"the output of this turn has been removed from thread {self._thread_id!r}. To keep it in the run, "
+                "call run_graph in a step that returns what you need"
+            )
+        names, values = self._graph.output_channels, state.values
+        return values if isinstance(names, str) else {name: values[name] for name in names if name in values}
+
+    async def _state(self, checkpoint_id: str = "") -> StateSnapshot:
+        return await self._graph.aget_state(self._at(checkpoint_id=checkpoint_id) if checkpoint_id else self._at())
+
+    def _at(self, **checkpoint: str) -> RunnableConfig:
+        return {"configurable": {"thread_id": self._thread_id, **checkpoint}}
+
+
+def _missing_results(messages: list[Any], pending: list[Any]) -> list[ToolMessage]:
+    """Return a result for each open call of the last reply: the one that its tool has stored, or else an error."""
+    answered = [*itertools.takewhile(lambda each: isinstance(each, ToolMessage), reversed(messages))]
+    reply = messages[-len(answered) - 1] if len(answered) < len(messages) else None
+    calls = Counter(call["id"] for call in reply.tool_calls) if isinstance(reply, AIMessage) else Counter()
+    results = [each for each in pending if isinstance(each, ToolMessage) and each.tool_call_id in calls]
+    calls.subtract(each.tool_call_id for each in answered + results)
+    return results + [ToolMessage(_NO_RESULT, tool_call_id=id_, status="error") for id_ in calls.elements()]
+
+
+def _breakpoint_error() -> Invalid:
+    return Invalid(
+        "run_graph can't stop at interrupt_before or interrupt_after, since a graph passes them when it continues "
+        "after a crash. Call interrupt in a node instead"
+    )
