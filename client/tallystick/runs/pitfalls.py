@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import functools
 import logging
+import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 from tallystick._model.digests import digest_of
@@ -81,6 +83,18 @@ def closures_may_swap(label: str) -> None:
         f"two calls of step {label} run in parallel with equal arguments, but have captured different values. Those "
         "don't identify a call, so a replay can swap their results. Pass the value that differs as an argument"
     )
+
+
+def check_effect_in_graph(label: str) -> None:
+    """Warn if a step with `effect_key` is called in a LangGraph graph, which has a thread if it has a checkpointer."""
+    if (runtime := sys.modules.get("langgraph.runtime")) is not None:
+        with suppress(RuntimeError, LookupError, AttributeError):  # The caller is no node.
+            if runtime.get_runtime().execution_info.thread_id is not None:
+                warn_once(
+                    f"step {label} is called in a graph with a checkpointer. When the graph continues, it skips its "
+                    "finished nodes, so this call can get the result of an earlier equal one and have no effect. Run "
+                    "the graph with run_graph of tallystick.integrations.langgraph"
+                )
 
 
 def step_changed(label: str, places: Iterable[str]) -> None:

@@ -185,6 +185,8 @@ class Run:
     def _describe(self, caller: Caller, step_call: StepCall) -> Call:
         step, inside, identity = step_call.step, caller.scope.inside, step_call.identity
         call = Call(caller, step.label, call_digest(step.label, inside, identity), step=step_call)
+        if step.takes_key and not CURRENT.is_narrowed:
+            pitfalls.check_effect_in_graph(step.label)
         if step.identified_by is None:
             call.effect = STEP if step.takes_key or self.replay.reads_key(step.label) else ""
         elif step.takes_key:

@@ -22,6 +22,7 @@ import tallystick
 from tallystick._model.digests import digest_of
 from tallystick._model.question_names import YES_AND_NO
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
+from tallystick.runs.pitfalls import warn_once
 from tests.integrations import durable_scenario as shared
 from tests.integrations.durable_scenario import Message, shown_output, simulate, world
 from tests.integrations.langgraph.graphs import thread
@@ -228,6 +229,8 @@ async def fails_once():
         raise ConnectionError("overloaded")
 
 
+@pytest.mark.filterwarnings("ignore:`durability` has no effect")
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("place", ["graph", "subgraph", "subgraph without checkpoints", "entrypoint"])
 def test_equal_payments_in_two_tasks_both_happen_once(place, caplog):
     calls = [lambda: charge(9), fails_once, lambda: charge(9)]
@@ -359,6 +362,20 @@ def test_a_graph_that_would_not_be_durable_is_refused(options):
     with pytest.raises(tallystick.Invalid, match="run_graph"):
         outcome(job)
     assert not world.begun
+
+
+@tallystick.workflow
+async def without_adapter(agent):
+    await deployed.graph.ainvoke({"log": []}, thread(agent.name) if deployed.graph.checkpointer else None)
+
+
+@pytest.mark.parametrize("has_checkpointer", [False, True])
+def test_a_payment_in_a_graph_with_checkpoints_warns_without_the_adapter(has_checkpointer, caplog):
+    warn_once.cache_clear()
+    deploy(sequence(lambda: charge(9), checkpointer=InMemorySaver() if has_checkpointer else None))
+    outcome(without_adapter)
+
+    assert ("Run the graph with run_graph" in caplog.text) == has_checkpointer
 
 
 def test_a_subgraph_in_a_step_is_refused():

@@ -142,11 +142,11 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             filter: only those whose metadata has these values.
             before: only those with a lower id than this one.
         """
-        listing = self._listing(config, filter, before, limit)
-        self._connection.run(self._after_writes(_thread_id(config), threading.get_ident()))
-        while (page := self._connection.run(listing.next_page)) is not None:
+        listing, page = self._connection.run(self._listing(config, filter, before, limit, threading.get_ident()))
+        while page is not None:
             for place, found in page:
                 yield self._tuple(place, found)
+            page = self._connection.run(listing.next_page)
 
     async def alist(
         self,
@@ -157,11 +157,11 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
         """Do the same as `list`."""
-        listing = self._listing(config, filter, before, limit)
-        await self._connection.call(self._after_writes(_thread_id(config), None))
-        while (page := await self._connection.call(listing.next_page)) is not None:
+        listing, page = await self._connection.call(self._listing(config, filter, before, limit, None))
+        while page is not None:
             for place, found in page:
                 yield self._tuple(place, found)
+            page = await self._connection.call(listing.next_page)
 
     def put(
         self,
@@ -416,18 +416,18 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         vars(saver).update(_asks=False, _before_write=before_write)
         return saver
 
-    def _after_writes(self, thread_id: object, blocked_thread: int | None) -> Work[None]:
-        """Wait for the writes that this saver is sending to a thread, or with None to any thread."""
-
-        async def work(client: Client) -> None:
-            prefix = "" if thread_id is None else self._names.thread(thread_id)
-            # LangGraph begins each write when the last one has ended. A request gives it the time for that.
-            agents = {self._names.place(thread_id).agent} if prefix else set()
-            for agent in sorted(agents | self._in_flight.agents(prefix), reverse=True):  # Subgraphs end first.
-                read = partial(reading.newest_id, client, agent)
-                await self._in_flight.after_writes(agent, read, blocked_thread=blocked_thread, until_quiet=True)
-
-        return work
+    async def _after_writes(
+        self, client: Client, thread_id: object, blocked_thread: int | None, read: Work[Any] | None = None
+    ) -> Any:
+        """Wait for the writes that this saver is sending to a thread, or with None to any thread, and then read."""
+        own = "" if thread_id is None else self._names.place(thread_id).agent
+        # LangGraph begins each write when the last one has ended. A request gives it the time for that.
+        after = partial(self._in_flight.after_writes, blocked_thread=blocked_thread, until_quiet=True)
+        for agent in sorted(self._in_flight.agents(own and self._names.thread(thread_id)) - {own}):
+            await after(agent, partial(reading.newest_id, client, agent))
+        if read is None:
+            return own and await after(own, partial(reading.newest_id, client, own))
+        return await after(own, partial(read, client))
 
     async def _stored_values(self, client: Client, place: Place, checkpoint_id: str) -> Sequence[object]:
         """Return the values of a checkpoint, with those of its delta channels and the results of its tasks."""
@@ -503,11 +503,20 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         metadata: Mapping[str, Any] | None,
         before: RunnableConfig | None,
         limit: int | None,
-    ) -> Listing:
+        blocked_thread: int | None,
+    ) -> Work[tuple[Listing, Any]]:
+        """Begin a listing, and read its first page."""
         configurable = (config or {}).get("configurable", {})
-        search = reading.Search(self.serde, checkpoint_id_of(config), checkpoint_id_of(before), metadata or {}, limit)
         thread_id, ns = configurable.get("thread_id"), configurable.get("checkpoint_ns")
-        return Listing(self._names, self._cache, thread_id, ns, search)
+
+        async def begin(client: Client) -> tuple[Listing, Any]:
+            search = reading.Search(
+                self.serde, checkpoint_id_of(config), checkpoint_id_of(before), metadata or {}, limit
+            )
+            listing = Listing(self._names, self._cache, thread_id, ns, search)
+            return listing, await listing.next_page(client)
+
+        return lambda client: self._after_writes(client, thread_id, blocked_thread, begin)
 
     def _put(
         self,
@@ -641,7 +650,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
 
         async def work(client: Client) -> None:
             for thread_id in ids:
-                await self._after_writes(thread_id, blocked_thread)(client)
+                await self._after_writes(client, thread_id, blocked_thread)
                 if strategy == "delete":
                     await removal.delete_thread(client, self._names, thread_id)
                 else:
@@ -655,14 +664,14 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         ids = set(_ids("run_ids", run_ids))
 
         async def work(client: Client) -> None:
-            await self._after_writes(None, blocked_thread)(client)
+            await self._after_writes(client, None, blocked_thread)
             await removal.delete_runs(client, self._names, self.serde, ids)
 
         return work
 
     def _copy(self, source_id: str, target_id: str, blocked_thread: int | None) -> Work[None]:
         async def work(client: Client) -> None:
-            await self._after_writes(source_id, blocked_thread)(client)
+            await self._after_writes(client, source_id, blocked_thread)
             await removal.copy_thread(client, self._names, str(source_id), str(target_id))
             if self._asks:
                 await interrupts.ask_open(client, self._cache, self.serde, self._names.place(target_id))
@@ -675,7 +684,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         place = self._names.place(config["configurable"]["thread_id"])
 
         async def work(client: Client) -> Command[Any] | None:
-            await self._after_writes(place.thread_id, blocked_thread)(client)
+            await self._after_writes(client, place.thread_id, blocked_thread)
             return await interrupts.wait(client, self._cache, self.serde, place, timeout_s)
 
         return work
@@ -696,10 +705,6 @@ def _is_output(call: Call) -> bool:
     """Return whether writes are only the small output of a task. Others have further work, and go side by side."""
     channels = [channel for channel, _ in call.content.writes] if isinstance(call.content, TaskWrites) else []
     return call.size_bytes < BATCH_BYTES and interrupts.NO_OUTPUT.isdisjoint(channels)
-
-
-def _thread_id(config: RunnableConfig | None) -> object:
-    return (config or {}).get("configurable", {}).get("thread_id")
 
 
 def _ids(field: str, given: Sequence[str]) -> Sequence[str]:
