@@ -646,10 +646,11 @@ class Client:
         prefix: str = "",
         agent: str = "",
     ) -> AsyncGenerator[RunInfo, None]:
-        """Yield the runs of workflows, the newest first, without their arguments, results and errors.
+        """Yield the runs of workflows, the newest first, without their arguments and results.
 
         Example:
             async for run in client.runs(status="failed"):
+                print(run.id, run.error)
                 await client.agent(run.agent).get_run(run.id).retry()
 
         Args:

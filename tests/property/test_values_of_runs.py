@@ -1,4 +1,4 @@
-"""A value of any annotated type comes back as it was, both as a result and as the argument of a workflow."""
+"""A value of any annotated type comes back as it was, as a result, the argument of a workflow, or a message."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from pydantic import BaseModel
 
 from tallystick._model.conversion import to_json
 from tallystick._model.json import decode, encode
-from tallystick._model.shaped import with_stored_shape
+from tallystick._model.shaped import decode_result, encode_result, with_shape, with_stored_shape
+from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.large_results import LargeResults
 from tallystick.workflows.arguments import Arguments, read_arguments
 from tests.support import typed_values as typed
@@ -40,16 +41,22 @@ LEAVES = {
     timedelta: st.timedeltas(timedelta(-999), timedelta(999)),
     datetime: TIMES,
     typed.Size: st.sampled_from(typed.Size),
-    typed.Change: CHANGES,
+    typed.Change: CHANGES | st.builds(typed.Move, city=TEXTS),
+    typed.Fee: st.builds(typed.Fee, NUMBERS),
     typed.Ticket: st.builds(lambda seat: typed.Ticket(seat=seat), NUMBERS),
     typed.Price: PRICES,
     typed.Prices: st.lists(PRICES, max_size=2).map(typed.Prices),
     typed.Order: st.builds(typed.Order, count=st.integers(1, 2)),
     typed.Reply: st.builds(typed.Reply.model_construct, choices=st.lists(CHOICES | CHANGES, max_size=2)),
-    typed.Booking: st.builds(typed.Booking, TIMES, st.none() | PRICES),
+    typed.Booking: st.builds(typed.Booking, TIMES, st.none() | PRICES) | st.builds(typed.Stay, TIMES),
     typed.Pair: st.builds(typed.Pair, TIMES, CHANGES),
     frozenset[datetime]: st.frozensets(TIMES, max_size=3),
 }
+
+
+def is_whole(box):
+    """Pydantic writes only the fields of the declared class, so a subclass in a model's field is lost."""
+    return "Move(" not in repr(box) and "Stay(" not in repr(box)
 
 
 def around(one, other):
@@ -61,8 +68,9 @@ def around(one, other):
             (kind | None, values | st.none()),
             (dict[str, kind], st.dictionaries(TEXTS, values, max_size=2)),
             (dict[int, kind], st.dictionaries(NUMBERS, values, max_size=2)),
+            (dict[datetime, kind], st.dictionaries(TIMES, values, max_size=2)),
             (tuple[kind, other_kind], st.tuples(values, others)),
-            (typed.Box[kind], values.map(lambda each: typed.Box[kind].model_construct(content=each))),
+            (typed.Box[kind], values.map(lambda each: typed.Box[kind].model_construct(content=each)).filter(is_whole)),
         ]
     )
 
@@ -81,7 +89,7 @@ def seen(value):
     if isinstance(value, datetime):
         return value.isoformat(), getattr(value.tzinfo, "key", None)
     if dataclasses.is_dataclass(value):
-        return type(value), seen(vars(value))
+        return type(value), [seen(getattr(value, each.name)) for each in dataclasses.fields(value)]
     if isinstance(value, frozenset):
         return frozenset(map(seen, value))
     if isinstance(value, list | tuple | dict):
@@ -100,3 +108,6 @@ def test_what_goes_in_comes_out(kind, data):
 
     args, kwargs = read_arguments(decode(encode(Arguments.of([value], {"0": value}, types).to_store())))
     assert [seen(types.convert("value", each)) for each in (args[0], kwargs["0"])] == [seen(value)] * 2
+
+    message = decode_result(encode_result(with_shape(to_json(value), sent_shape(value))))
+    assert seen(reader("a message", kind[0])(message)) == seen(value)

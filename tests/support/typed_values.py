@@ -73,6 +73,23 @@ class Booking:
     price: Price | None = None
 
 
+@dataclass(frozen=True)
+class Stay(Booking):
+    nights: int = 1
+
+
+class Move(Change):
+    city: str = ""
+
+
+@dataclass(slots=True)
+class Fee:
+    cents: int
+
+    def __post_init__(self):
+        self.cents *= 100
+
+
 class Pair(NamedTuple):
     at: datetime
     change: Change

@@ -594,10 +594,11 @@ class SyncClient:
         prefix: str = "",
         agent: str = "",
     ) -> SyncIterator[RunInfo]:
-        """Yield the runs of workflows, the newest first, without their arguments, results and errors.
+        """Yield the runs of workflows, the newest first, without their arguments and results.
 
         Example:
             for run in client.runs(status="failed"):
+                print(run.id, run.error)
                 client.agent(run.agent).get_run(run.id).retry()
 
         Args:
@@ -1769,7 +1770,24 @@ class SyncAgent:
 
     @overload
     def ask(
-        self, question: JSONLike, *, response_schema: object, id: Key | None = ..., timeout_s: float | None = ...
+        self,
+        question: JSONLike,
+        *,
+        as_type: type[ResultT],
+        response_schema: object = ...,
+        id: Key | None = ...,
+        timeout_s: float | None = ...,
+    ) -> ResultT: ...
+
+    @overload
+    def ask(
+        self,
+        question: JSONLike,
+        *,
+        as_type: object = ...,
+        response_schema: object = ...,
+        id: Key | None = ...,
+        timeout_s: float | None = ...,
     ) -> Any: ...
 
     def ask(  # type: ignore[misc]
@@ -1778,6 +1796,7 @@ class SyncAgent:
         *,
         id: Key | None = None,
         response_schema: Mapping[str, JSONLike] | type | None = None,
+        as_type: type | None = None,
         timeout_s: float | None = None,
     ) -> Any:
         """Ask a person a question and wait for the answer (human in the loop), also across restarts of the program.
@@ -1802,18 +1821,22 @@ class SyncAgent:
                 the same id waits for the same answer. In a workflow, the question ends with its run. Elsewhere, it
                 lasts until you call `Client.withdraw` or delete the agent, so a later run gets the same answer.
             response_schema: A JSON Schema, or a type that Pydantic knows, for the answer. The default is yes or no.
+            as_type: Return the answer as this type, such as a Pydantic model. It is also the default `response_schema`.
             timeout_s: How many seconds to wait, counted across restarts. By default, there is no limit. After a
                 timeout, the question stays open, and a replay of the run gets the same timeout.
 
         Returns:
-            `True` or `False`, or a JSON value that fits `response_schema`.
+            `True` or `False`, a JSON value that fits `response_schema`, or a value of `as_type`.
 
         Raises:
             TimeoutError: No answer has come in time.
             NotFound: The question was withdrawn.
             AlreadyExists: The agent is already asking a different question with this id.
+            Invalid: The answer fits the schema, but a validator of `as_type` refuses it (`SCHEMA_VIOLATION`).
         """
-        return self._portal.run(self._inner.ask(question, id=id, response_schema=response_schema, timeout_s=timeout_s))
+        return self._portal.run(
+            self._inner.ask(question, id=id, response_schema=response_schema, as_type=as_type, timeout_s=timeout_s)
+        )
 
     def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
         """Return a pool of threads whose tasks belong to the run, and to the step, that submitted them.
@@ -1886,6 +1909,35 @@ class SyncAgent:
         self,
         workflow: Workflow[ResultT],
         /,
+        *,
+        id: Key | None = ...,
+        at: datetime | Duration | None,
+        timeout: Duration | None = ...,
+        if_busy: IfBusy = ...,
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self,
+        workflow: Startable[Concatenate[FirstT, ...], ResultT],
+        first: FirstT,
+        /,
+        *,
+        id: Key | None = ...,
+        at: datetime | Duration | None,
+        timeout: Duration | None = ...,
+        if_busy: IfBusy = ...,
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self,
+        workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT],
+        first: FirstT,
+        second: SecondT,
+        /,
         *args: object,
         id: Key | None = ...,
         at: datetime | Duration | None,
@@ -1899,6 +1951,35 @@ class SyncAgent:
         self,
         workflow: Workflow[ResultT],
         /,
+        *,
+        id: Key | None = ...,
+        at: datetime | Duration | None = ...,
+        timeout: Duration | None,
+        if_busy: IfBusy = ...,
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self,
+        workflow: Startable[Concatenate[FirstT, ...], ResultT],
+        first: FirstT,
+        /,
+        *,
+        id: Key | None = ...,
+        at: datetime | Duration | None = ...,
+        timeout: Duration | None,
+        if_busy: IfBusy = ...,
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self,
+        workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT],
+        first: FirstT,
+        second: SecondT,
+        /,
         *args: object,
         id: Key | None = ...,
         at: datetime | Duration | None = ...,
@@ -1911,6 +1992,35 @@ class SyncAgent:
     def start(
         self,
         workflow: Workflow[ResultT],
+        /,
+        *,
+        id: Key | None = ...,
+        at: datetime | Duration | None = ...,
+        timeout: Duration | None = ...,
+        if_busy: IfBusy,
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self,
+        workflow: Startable[Concatenate[FirstT, ...], ResultT],
+        first: FirstT,
+        /,
+        *,
+        id: Key | None = ...,
+        at: datetime | Duration | None = ...,
+        timeout: Duration | None = ...,
+        if_busy: IfBusy,
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self,
+        workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT],
+        first: FirstT,
+        second: SecondT,
         /,
         *args: object,
         id: Key | None = ...,
@@ -2009,7 +2119,19 @@ class SyncAgent:
         """
         self._portal.run(self._inner.send(message, key=key))
 
-    def receive(self, *, timeout_s: float | None = None) -> JSON:
+    @overload
+    def receive(self, *, timeout_s: float | None = ...) -> JSON: ...
+
+    @overload
+    def receive(self, *, as_type: type[ResultT], timeout_s: None = ...) -> ResultT: ...
+
+    @overload
+    def receive(self, *, as_type: type[ResultT], timeout_s: float | None) -> ResultT | None: ...
+
+    @overload
+    def receive(self, *, as_type: object, timeout_s: float | None = ...) -> Any: ...
+
+    def receive(self, *, as_type: object = None, timeout_s: float | None = None) -> Any:
         """In a workflow, wait for a message that `send` has put into the agent's inbox, and take it.
 
         Each message is taken once, and the oldest comes first. A replay of the run gets the same message again. A run
@@ -2020,6 +2142,8 @@ class SyncAgent:
                 agent.append(ops.append("/messages", message))
 
         Args:
+            as_type: Return the message as this type, such as a Pydantic model or a union of dataclasses. An object then
+                arrives as it was sent. By default, the message is JSON.
             timeout_s: How many seconds to wait, counted across restarts. By default, there is no limit. With 0, the
                 call only looks into the inbox.
 
@@ -2027,9 +2151,10 @@ class SyncAgent:
             The message, or None if no message has come in time.
 
         Raises:
-            Invalid: The call is not made in a workflow of this agent.
+            Invalid: The call is not made in a workflow of this agent. With the reason `SCHEMA_VIOLATION`, the call
+                has taken a message that doesn't fit `as_type`.
         """
-        return self._portal.run(self._inner.receive(timeout_s=timeout_s))
+        return self._portal.run(self._inner.receive(as_type=as_type, timeout_s=timeout_s))
 
     def sleep(self, until: datetime | Duration, /, *, key: str = "") -> None:
         """In a workflow, wait for a duration or until a certain time, with a timer that survives restarts.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import functools
 import inspect
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -30,13 +31,13 @@ _MASK: Final = b"**********"
 _Dump: TypeAlias = Callable[[Any], object]
 
 
-def to_json(value: object) -> JSON:
+def to_json(value: object, *, has_unset_nulls: bool = True) -> JSON:
     """Return the JSON value for an argument or a result.
 
     Raises:
         Invalid: it cannot be converted; the message names the type.
     """
-    converted = _convert(value, 0)
+    converted = _convert(value, 0, _dumped if has_unset_nulls else _without_unset_nulls)
     text = encode(converted)  # raises for NaN, integers above 64 bits and invalid Unicode
     return decode(text) if b"secret" in text else converted  # That replaces each `Secret` by its reference.
 
@@ -118,20 +119,36 @@ def is_model(value: object) -> bool:
     return hasattr(type(value), "model_fields_set")
 
 
-def parts_of(value: Any) -> dict[str, object]:
-    """Return the fields of a value by name, or its items by their position in its JSON."""
-    if type(value) in _KEPT:
-        return {}
-    if is_model(value):
-        return {name: vars(value).get(name) for name, field in type(value).model_fields.items() if not field.exclude}
+def _stored_fields(kind: Any) -> tuple[str, ...] | None:
+    """Return the names of the fields that are stored for a model or a dataclass, and None for other classes."""
+    if hasattr(kind, "model_fields_set"):
+        return tuple(name for name, field in kind.model_fields.items() if not field.exclude)
+    if issubclass(kind, Mapping | Secret | enum.Enum) or not dataclasses.is_dataclass(kind):
+        return None
+    return tuple(each.name for each in dataclasses.fields(kind) if each.init)
+
+
+stored_fields: Callable[[type], tuple[str, ...] | None] = functools.lru_cache(maxsize=1000)(_stored_fields)
+
+
+def parts_of(value: Any) -> dict[Any, Any]:
+    """Return the fields of a value by name, or its items by position. Sets and the keys of dicts are sorted."""
+    if (names := stored_fields(type(value))) is not None:
+        known = getattr(value, "__dict__", {})  # Reading a deprecated field as an attribute would warn.
+        return {name: known[name] if name in known else getattr(value, name, None) for name in names}
     if isinstance(value, Mapping):
-        value = list(value.values())
-    elif dataclasses.is_dataclass(value):
-        return {each.name: getattr(value, each.name, None) for each in dataclasses.fields(value) if each.init}
+        value = [value[key] for key in sorted_keys(value)]
     elif isinstance(value, set | frozenset):
         with suppress(Invalid):  # Only the serializer of its model can convert it.
             value = sorted(value, key=lambda item: _sort_key(_convert(item, 0)))
-    return {str(at): item for at, item in enumerate(value)} if isinstance(value, list | tuple | deque) else {}
+    return dict(enumerate(value)) if isinstance(value, list | tuple | deque) else {}
+
+
+def sorted_keys(value: Mapping[Any, object]) -> list[Any]:
+    """Return the keys in the order of their JSON text, which is the same wherever the value has been stored."""
+    with suppress(Invalid):
+        return sorted(value, key=_key)
+    return list(value)
 
 
 def _dumped(model: Any, **options: bool) -> object:
@@ -159,6 +176,8 @@ def _convert(value: object, depth: int, dump: _Dump = _dumped) -> JSON:
         return cast("JSON", value)
     if depth >= MAX_DEPTH:
         raise Invalid(f"the value is nested deeper than {MAX_DEPTH} levels", reason=Reason.TOO_DEEP)
+    if kind is dict:
+        return _object(cast("dict[Any, object]", value), depth, dump)
     if isinstance(value, Secret):
         return cast("JSON", value)
     if isinstance(value, enum.Enum):
@@ -176,8 +195,10 @@ def _convert(value: object, depth: int, dump: _Dump = _dumped) -> JSON:
     return _convert_other(value, depth, dump)
 
 
-def _object(value: Mapping[Any, object], depth: int, dump: _Dump = _dumped) -> dict[str, JSON]:
-    converted = {_key(key): _convert(item, depth + 1, dump) for key, item in value.items()}
+def _object(value: Mapping[Any, Any], depth: int, dump: _Dump = _dumped) -> dict[str, JSON]:
+    converted = {
+        _key(key): item if type(item) in _KEPT else _convert(item, depth + 1, dump) for key, item in value.items()
+    }
     if len(converted) < len(value):
         raise _refused(value, "two of its keys have the same text")
     return converted

@@ -68,6 +68,7 @@ from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
 from tallystick.retention import CompactedLog
 from tallystick.runs import races
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step
+from tallystick.runs.json_conversion import reader
 from tallystick.runs.large_results import looks_like_reference
 from tallystick.runs.lifecycle import Runs
 from tallystick.runs.pause import Pause, PauseLeases
@@ -1093,7 +1094,12 @@ class Agent:
     ) -> ScalarT: ...  # fmt: skip
     @overload
     async def ask(
-        self, question: JSONLike, *, response_schema: object, id: Key | None = ...,
+        self, question: JSONLike, *, as_type: type[ResultT], response_schema: object = ..., id: Key | None = ...,
+        timeout_s: float | None = ...,
+    ) -> ResultT: ...  # fmt: skip
+    @overload
+    async def ask(
+        self, question: JSONLike, *, as_type: object = ..., response_schema: object = ..., id: Key | None = ...,
         timeout_s: float | None = ...,
     ) -> Any: ...  # fmt: skip
     @must_await  # type: ignore[misc]
@@ -1103,6 +1109,7 @@ class Agent:
         *,
         id: Key | None = None,  # noqa: A002 - as LangGraph, MCP and others call it
         response_schema: Mapping[str, JSONLike] | type | None = None,
+        as_type: type | None = None,
         timeout_s: float | None = None,
     ) -> Any:
         """Ask a person a question and wait for the answer (human in the loop), also across restarts of the program.
@@ -1127,18 +1134,21 @@ class Agent:
                 the same id waits for the same answer. In a workflow, the question ends with its run. Elsewhere, it
                 lasts until you call `Client.withdraw` or delete the agent, so a later run gets the same answer.
             response_schema: A JSON Schema, or a type that Pydantic knows, for the answer. The default is yes or no.
+            as_type: Return the answer as this type, such as a Pydantic model. It is also the default `response_schema`.
             timeout_s: How many seconds to wait, counted across restarts. By default, there is no limit. After a
                 timeout, the question stays open, and a replay of the run gets the same timeout.
 
         Returns:
-            `True` or `False`, or a JSON value that fits `response_schema`.
+            `True` or `False`, a JSON value that fits `response_schema`, or a value of `as_type`.
 
         Raises:
             TimeoutError: No answer has come in time.
             NotFound: The question was withdrawn.
             AlreadyExists: The agent is already asking a different question with this id.
+            Invalid: The answer fits the schema, but a validator of `as_type` refuses it (`SCHEMA_VIOLATION`).
         """
-        return await self._runs.ask(question, key_text(id), response_schema, timeout_s)
+        schema = as_type if response_schema is None else response_schema
+        return reader("an answer", as_type)(await self._runs.ask(question, key_text(id), schema, timeout_s))
 
     def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
         """Return a pool of threads whose tasks belong to the run, and to the step, that submitted them.
@@ -1166,7 +1176,7 @@ class Agent:
 
     # Workflows
 
-    # Typing can't add keywords to a ParamSpec, so each option needs its own forms. Those for `id` check two arguments.
+    # Typing can't add keywords to a ParamSpec, so each option has three forms, which check up to two arguments.
     @overload
     async def start(
         self, workflow: Workflow[ResultT], /, *, id: Key | None, at: datetime | Duration | None = ...,
@@ -1180,27 +1190,60 @@ class Agent:
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
     async def start(
-        self, workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT], first: FirstT,
-        second: SecondT, /, *args: object, id: Key | None, at: datetime | Duration | None = ...,
+        self, workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT], first: FirstT, second: SecondT, /,
+        *args: object, id: Key | None, at: datetime | Duration | None = ...,
         timeout: Duration | None = ..., if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
     async def start(
-        self, workflow: Workflow[ResultT], /, *args: object, id: Key | None = ...,
+        self, workflow: Workflow[ResultT], /, *, id: Key | None = ..., at: datetime | Duration | None,
+        timeout: Duration | None = ..., if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: Startable[Concatenate[FirstT, ...], ResultT], first: FirstT, /, *, id: Key | None = ...,
         at: datetime | Duration | None, timeout: Duration | None = ..., if_busy: IfBusy = ...,  # noqa: ASYNC109
         **kwargs: object,
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
     async def start(
-        self, workflow: Workflow[ResultT], /, *args: object, id: Key | None = ...,
+        self, workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT], first: FirstT, second: SecondT, /,
+        *args: object, id: Key | None = ..., at: datetime | Duration | None,
+        timeout: Duration | None = ..., if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: Workflow[ResultT], /, *, id: Key | None = ..., at: datetime | Duration | None = ...,
+        timeout: Duration | None, if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: Startable[Concatenate[FirstT, ...], ResultT], first: FirstT, /, *, id: Key | None = ...,
         at: datetime | Duration | None = ..., timeout: Duration | None, if_busy: IfBusy = ...,  # noqa: ASYNC109
         **kwargs: object,
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
     async def start(
-        self, workflow: Workflow[ResultT], /, *args: object, id: Key | None = ...,
+        self, workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT], first: FirstT, second: SecondT, /,
+        *args: object, id: Key | None = ..., at: datetime | Duration | None = ...,
+        timeout: Duration | None, if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: Workflow[ResultT], /, *, id: Key | None = ..., at: datetime | Duration | None = ...,
+        timeout: Duration | None = ..., if_busy: IfBusy, **kwargs: object,  # noqa: ASYNC109
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: Startable[Concatenate[FirstT, ...], ResultT], first: FirstT, /, *, id: Key | None = ...,
         at: datetime | Duration | None = ..., timeout: Duration | None = ..., if_busy: IfBusy,  # noqa: ASYNC109
         **kwargs: object,
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT], first: FirstT, second: SecondT, /,
+        *args: object, id: Key | None = ..., at: datetime | Duration | None = ...,
+        timeout: Duration | None = ..., if_busy: IfBusy, **kwargs: object,  # noqa: ASYNC109
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
     async def start(
@@ -1281,8 +1324,16 @@ class Agent:
         """
         await handle.send(self._workflows, self._ref, message, key_text(key))
 
+    @overload
+    async def receive(self, *, timeout_s: float | None = ...) -> JSON: ...
+    @overload
+    async def receive(self, *, as_type: type[ResultT], timeout_s: None = ...) -> ResultT: ...
+    @overload
+    async def receive(self, *, as_type: type[ResultT], timeout_s: float | None) -> ResultT | None: ...
+    @overload
+    async def receive(self, *, as_type: object, timeout_s: float | None = ...) -> Any: ...
     @must_await
-    async def receive(self, *, timeout_s: float | None = None) -> JSON:
+    async def receive(self, *, as_type: object = None, timeout_s: float | None = None) -> Any:
         """In a workflow, wait for a message that `send` has put into the agent's inbox, and take it.
 
         Each message is taken once, and the oldest comes first. A replay of the run gets the same message again. A run
@@ -1293,6 +1344,8 @@ class Agent:
                 await agent.append(ops.append("/messages", message))
 
         Args:
+            as_type: Return the message as this type, such as a Pydantic model or a union of dataclasses. An object then
+                arrives as it was sent. By default, the message is JSON.
             timeout_s: How many seconds to wait, counted across restarts. By default, there is no limit. With 0, the
                 call only looks into the inbox.
 
@@ -1300,9 +1353,10 @@ class Agent:
             The message, or None if no message has come in time.
 
         Raises:
-            Invalid: The call is not made in a workflow of this agent.
+            Invalid: The call is not made in a workflow of this agent. With the reason `SCHEMA_VIOLATION`, the call
+                has taken a message that doesn't fit `as_type`.
         """
-        return await self._execution("receive").receive(timeout_s)
+        return await self._execution("receive").waits.receive(timeout_s, reader("a message", as_type))
 
     async def sleep(self, until: datetime | Duration, /, *, key: str = "") -> None:
         """In a workflow, wait for a duration or until a certain time, with a timer that survives restarts.

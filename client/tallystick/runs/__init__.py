@@ -15,7 +15,7 @@ Example:
 Read `replay.py` first: it has the path that every call takes. The other modules, from the program down to the nodes:
 
     the decorator   step_decorator, step_function, step_types, state
-    its values      json_conversion, shapes, previews
+    its values      json_conversion, shapes, losses, previews
     its attempts    retry, http_errors
     a run           lifecycle (begins and ends it), scope, current, threads, lease, pause, pitfalls (warnings)
     its calls       run (steps and recorded calls), once_per, asking, questions, child_runs, races, contestants

@@ -18,20 +18,19 @@ import warnings
 from collections import abc
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from datetime import datetime
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import orjson
 
 from tallystick._model.binary import START_UTF8
-from tallystick._model.conversion import is_model, to_json
-from tallystick._model.json import JSON, PayloadRef, decode, encode
-from tallystick._model.secret import Secret
-from tallystick._model.shaped import Shaped, without_shape
+from tallystick._model.conversion import stored_fields, to_json
+from tallystick._model.json import JSON, PayloadRef, decode, dumps, encode
+from tallystick._model.shaped import Shape, Shaped, with_shape, without_shape
 from tallystick._util.signatures import annotation, field_annotations
-from tallystick.errors import Invalid
-from tallystick.runs.shapes import Shapes
+from tallystick.errors import Invalid, Reason
+from tallystick.runs.losses import SCALARS, Loss, first_loss, first_lost_key
+from tallystick.runs.shapes import Shapes, lost_object
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -52,16 +51,17 @@ _MAPPINGS: Final[Mapping[object, type]] = {
 }
 _WRAPPERS: Final = (typing.Annotated, typing.Required, typing.NotRequired, typing.Final)
 
-_SCALARS: Final = frozenset({str, bytes, int, float, bool, type(None)})
+_TRUTH: Final = {"yes": True, "y": True, "on": True, "1": True, "no": False, "n": False, "off": False, "0": False}
+"""What people write for a `bool`, besides `true` and `false`."""
 
 
 class Types:
     """The annotations of a function, to convert JSON back to its types. They are read when they are first needed."""
 
-    def __init__(self, function: Callable[..., object]) -> None:
+    def __init__(self, function: Callable[..., object], **annotations: object) -> None:
         self._function = function
         self._shown = getattr(function, "__qualname__", "a step")
-        self._annotations: dict[str, object] = {}
+        self._annotations = annotations
         self._is_json: dict[str, bool] = {}
         self._adapters: dict[int, tuple[object, TypeAdapter[object] | None]] = {}
         self._from_json = _FromJson(self._other_class)
@@ -77,18 +77,31 @@ class Types:
 
     def result_json(self, result: object) -> JSON:
         """Return what is stored for a result of the function, and log once if it will not come back as it is."""
-        stored = to_json(result)
-        if not self.is_json("return") and (shape := self.shapes.shape_of(result)):
-            stored = cast("JSON", Shaped(stored, shape))
-        self.log_loss(f"step {self._shown}", "return", result, stored)
+        stored, is_exact = to_json(result), False
+        if not self.is_json("return"):
+            shape, is_exact = self.shapes.shape_as(self._annotation("return"), result, stored)
+            stored = with_shape(stored, shape)
+        if not is_exact:
+            self.log_loss("return", result, stored)
         return stored
 
-    def log_loss(self, owner: str, name: str, value: object, stored: JSON) -> None:
+    def log_loss(self, name: str, value: object, stored: JSON, remedy: str = "") -> None:
         """Log once if the value of the parameter `name`, or of "return", will not come back as it is."""
-        if name not in self._warned and (found := self.loss(name, value, stored)) is not None:
+        if name not in self._warned:
+            self._log(name, self.loss(name, value, stored), remedy)
+
+    def _log(self, name: str, loss: Loss | None, remedy: str = "") -> None:
+        if loss and name not in self._warned:
             self._warned.add(name)
             # This is no `warnings.warn`, which a filter can turn into an error of a step that has happened.
-            logger.warning("%s: %s", owner, found.advice(name, has_pydantic=_has_pydantic()))
+            logger.warning("%s", self._advice(name, loss, remedy))
+
+    def _advice(self, name: str, loss: Loss, remedy: str) -> str:
+        if self._function is reader:
+            return f"{name} has {loss.described('Pass its exact type as `as_type`.')}"
+        remedy = remedy or "Annotate it with its exact type, and import that type outside `if TYPE_CHECKING`."
+        install = "" if _has_pydantic() else " Dataclasses need no extra; most other classes need tallystick[pydantic]."
+        return f"{self._shown}: its {_place(name)} has {loss.described(remedy + install)}"
 
     def convert(self, name: str, value: JSON | Shaped) -> object:
         """Return the value of the parameter `name`, or of "return", as it is annotated."""
@@ -103,11 +116,12 @@ class Types:
         warnings.warn(f"{self._shown}: {text}", RuntimeWarning, stacklevel=3)
         return without_shape(value)
 
-    def unfit_fields(self, name: str, error: ValueError) -> list[str]:
-        """Return the fields of a model that an error of Pydantic is about. The rest of it may quote the value."""
+    def unfit_fields(self, name: str, error: ValueError) -> str:
+        """Name the fields of a model that an error of Pydantic is about. The rest of it may quote the value."""
         fields = getattr(self._annotation(name), "model_fields", {})
         places = {each["loc"][:1] for each in getattr(error, "errors", list)()}
-        return [key for key in (field.alias or each for each, field in fields.items()) if (key,) in places]
+        keys = [key for key in (field.alias or each for each, field in fields.items()) if (key,) in places]
+        return f" (missing or wrong: {', '.join(keys)})" if keys else ""
 
     def validate(self, name: str, value: JSON | Shaped, *, checks_json: bool = False) -> object:
         """Do the same as `convert`, but raise `ValueError` if the value does not fit.
@@ -116,17 +130,21 @@ class Types:
             checks_json: also check annotations such as `int`, whose values need no conversion.
         """
         wanted = self._annotation(name)
+        plain, shape = (value.value, value.shape) if isinstance(value, Shaped) else (value, {})
         if self.is_json(name):
-            return self._from_json.convert(wanted, without_shape(value)) if checks_json else without_shape(value)
-        if isinstance(value, Shaped):
-            return self.shapes.restore(wanted, value.value, value.shape)
-        return self._as_type(wanted, value)
+            if "sent" in shape:
+                self._log(name, Loss(*shape["sent"]))
+            return self._from_json.convert(wanted, plain) if checks_json else plain
+        restored = self.shapes.restore(wanted, plain, shape)
+        if "has_classes" in shape:
+            self._log(name, lost_object(restored, shape))
+        return restored
 
     def fit(self, name: str, value: JSON, text: str | None) -> object:
         """Return an argument from HTTP or the command line as it is annotated, or raise `ValueError`.
 
         The first of these that fits is used: the value, the text that was typed for it, and the value with numbers in
-        place of their text or the other way round.
+        place of their text or the other way round, and with truth values in place of words such as "no".
         """
         with suppress(ValueError):
             fitting = self.validate(name, value, checks_json=True)
@@ -144,16 +162,16 @@ class Types:
         adapter = self._adapter(wanted)
         return self._from_json.convert(wanted, value) if adapter is None else _validate(adapter, value)
 
-    def loss(self, name: str, value: object, stored: JSON | Shaped) -> _Loss | None:
+    def loss(self, name: str, value: object, stored: JSON | Shaped) -> Loss | None:
         """Return the first part of a value that will not come back as it is, or None."""
         plain = without_shape(stored)
-        is_plain = _first_loss(value, plain) is None  # It is meant to get the type that its annotation asks for.
-        if is_plain and (self.is_json(name) or type(value) in _SCALARS):
+        is_plain = first_loss(value, plain) is None  # It is meant to get the type that its annotation asks for.
+        if is_plain and (self.is_json(name) or type(value) in SCALARS):
             return None
         try:
             copy = decode(encode(plain))
             restored = self.validate(name, Shaped(copy, stored.shape) if isinstance(stored, Shaped) else copy)
-            return _first_lost_key(value, restored) if is_plain else _first_loss(value, restored)
+            return first_lost_key(value, restored) if is_plain else first_loss(value, restored)
         except Exception:  # noqa: BLE001 - validators may raise anything; `convert` reports it once the value is stored
             return None
 
@@ -168,28 +186,34 @@ class Types:
         return self._adapters[id(wanted)][1]
 
     def _other_class(self, kind: type, value: JSON) -> object:
-        if is_model(value) and kind in type(value).__mro__:  # `Shapes` has built it.
-            return value
         adapter = self._adapter(kind)
-        if adapter is not None and to_json(value) != value:  # It has such models in it.
+        if adapter is not None and to_json(value) != value:  # It has objects that `Shapes` has built.
             return adapter.validate_python(value)
         return value if adapter is None else _validate(adapter, value)
 
 
-def log_message_loss(message: object, converted: JSON) -> None:
-    """Log once for each type if a message has a value that `receive` will return as another one."""
-    if (found := _first_loss(message, converted)) is not None:
-        _log_message_loss(found.returned.__qualname__, found.restored.__qualname__)
+def sent_shape(value: object) -> Shape:
+    """Return the shape of a value for a receiver whose annotation is unknown. That receiver logs what it loses."""
+    loss = first_loss(value, to_json(value))
+    return {**Types(sent_shape).shapes.shape_of(value), "sent": [loss.given, loss.restored]} if loss else {}
 
 
-@functools.lru_cache(maxsize=100)
-def _log_message_loss(sent: str, received: str) -> None:
-    logger.warning(
-        "a message has a value of type %s, which `receive` returns as %s, since messages are JSON. Convert it before "
-        'you send it, for a model with model_dump(mode="json", exclude_unset=True)',
-        sent,
-        received,
-    )
+@functools.lru_cache(maxsize=200)
+def reader(what: str, as_type: object) -> Callable[[JSON], Any]:
+    """Return a function that gives "a message" or "an answer" its type. For the type None, it returns JSON."""
+    types = Types(reader, **{what: Any if as_type is None else as_type})
+
+    def read(stored: JSON) -> object:
+        try:
+            return types.validate(what, stored, checks_json=True)
+        except ValueError as error:
+            raise Invalid(
+                f"{what} does not fit the type in `as_type`{types.unfit_fields(what, error)}. Catch this error to go "
+                "on without it, or pass a type that it fits",
+                reason=Reason.SCHEMA_VIOLATION,
+            ) from None
+
+    return read
 
 
 def _place(name: str) -> str:
@@ -231,7 +255,7 @@ def _validate(adapter: TypeAdapter[object], value: JSON) -> object:
 
 def _with_lists(value: object) -> object:
     """Replace the iterators that Pydantic makes for an `Iterable`, as in an SDK's messages. They work only once."""
-    if type(value) in _SCALARS:
+    if type(value) in SCALARS:
         return value
     if type(value) is dict:
         return {key: _with_lists(item) for key, item in value.items()}
@@ -243,7 +267,7 @@ def _with_lists(value: object) -> object:
 
 
 def _validate_lazily(adapter: TypeAdapter[object], value: JSON) -> object:
-    text = encode(value)
+    text = dumps(value)
     if START_UTF8 in text:
         return adapter.validate_python(value, strict=False)
     try:
@@ -303,6 +327,8 @@ class _FromJson:
         return self._instance(kind, args, value)
 
     def _instance(self, kind: type, args: tuple[Any, ...], value: JSON) -> object:
+        if kind in type(value).__mro__ and stored_fields(type(value)) is not None:  # `Shapes` has built it.
+            return value
         if kind in _COLLECTIONS:
             items = [self.convert(args[0] if args else Any, item) for item in _expect(list, value)]
             return _construct(_COLLECTIONS[kind], items)
@@ -322,7 +348,7 @@ class _FromJson:
             return self._members(kind, _expect(dict, value))
         if issubclass(kind, enum.Enum):
             return _construct(kind, value)
-        return self._scalar(kind, value) if kind in _SCALARS else self._other(kind, value)
+        return self._scalar(kind, value) if kind in SCALARS else self._other(kind, value)
 
     def _first_fitting(self, members: tuple[Any, ...], value: JSON) -> object:
         """Return the value as a member of a union. Of several dataclasses, one that has all its fields comes first."""
@@ -379,6 +405,8 @@ def _scalar(kind: type, value: JSON) -> object:
 def _input_scalar(kind: type, value: JSON) -> object:
     with suppress(ValueError):
         return _scalar(kind, value)
+    if kind is bool and (word := str(value).lower()) in _TRUTH:
+        return _TRUTH[word]
     other = _other_form(value)
     return float(other) if kind is float and type(other) is int else _expect(kind, other)
 
@@ -404,80 +432,6 @@ def _construct(make: Callable[..., object], /, *args: object, **kwargs: object) 
         return make(*args, **kwargs)
     except (TypeError, Invalid) as error:
         raise ValueError(str(error)) from error
-
-
-class _Loss(NamedTuple):
-    """A part of a result that comes back as another one. Only the types are kept, since values must not be logged."""
-
-    returned: type
-    restored: type
-    lacks_keys: bool = False
-
-    def advice(self, name: str, *, has_pydantic: bool) -> str:
-        """Return what happens, and what to do about it."""
-        returned, restored = self.returned.__qualname__, self.restored.__qualname__
-        place, what = _place(name), "result" if name == "return" else "argument"
-        if self.lacks_keys:
-            return (
-                f"its {place} has a dict with keys that its annotation doesn't list, and a run gets it without them. "
-                "To keep them, annotate it as dict[str, Any]"
-            )
-        if self.returned is self.restored:
-            return (
-                f"its {place} has a value of type {returned} that is different once it is stored as JSON. "
-                "A run gets the stored value, so use only what JSON can hold"
-            )
-        install = "" if has_pydantic else " Dataclasses need no extra; most other classes need tallystick[pydantic]."
-        return (
-            f"its {place} has a value of type {returned}, which a run gets as {restored}, since {what}s are stored as "
-            f"JSON. Annotate the {what} with its exact type, and import that type outside `if TYPE_CHECKING`.{install}"
-        )
-
-
-def _first_loss(returned: object, restored: object) -> _Loss | None:
-    """Return the first part of a result that has another type or value after it was restored; None if there is none."""
-    kind = type(returned)
-    if returned is restored or kind is Secret:  # a secret is meant to come back as its reference
-        return None
-    if kind is not type(restored) and {kind, type(restored)} != {int, float}:  # a field of type float takes an int
-        return _Loss(kind, type(restored))
-    if isinstance(returned, datetime) and _has_zone_rules(returned) != _has_zone_rules(cast("datetime", restored)):
-        return _Loss(type(returned.tzinfo), type(cast("datetime", restored).tzinfo))
-    parts, restored_parts = (None, None) if kind in _SCALARS else (_parts(returned), _parts(restored))
-    if parts is None or restored_parts is None:
-        return None if returned == restored else _Loss(kind, kind)
-    if len(parts) != len(restored_parts):
-        return _Loss(kind, kind)
-    return next(filter(None, map(_first_loss, parts, restored_parts)), None)
-
-
-def _first_lost_key(plain: object, restored: object) -> _Loss | None:
-    """Do the same for JSON, from which Pydantic removes the keys that a `TypedDict` doesn't have."""
-    if isinstance(plain, dict) and isinstance(restored, dict):
-        if len(restored) < len(plain):
-            return _Loss(dict, dict, lacks_keys=True)
-        plain, restored = list(plain.values()), list(map(restored.get, plain))
-    if isinstance(plain, list) and isinstance(restored, list):
-        return next(filter(None, map(_first_lost_key, plain, restored)), None)
-    return None
-
-
-def _has_zone_rules(time: datetime) -> bool:
-    return time.tzinfo is not None and time.tzinfo.utcoffset(None) is None
-
-
-def _parts(value: object) -> list[object] | None:
-    """Return the keys, items or fields of a value, in a stable order; None if it is compared as a whole."""
-    if isinstance(value, list | tuple):
-        return list(value)
-    if isinstance(value, Mapping):
-        return [part for pair in value.items() for part in pair]
-    if dataclasses.is_dataclass(value):
-        return [getattr(value, each.name, None) for each in dataclasses.fields(value) if each.compare]
-    fields = getattr(type(value), "model_fields", None)
-    if isinstance(fields, dict):
-        return [*(getattr(value, name, None) for name in fields), getattr(value, "model_extra", None)]
-    return None
 
 
 def from_json(wanted: object, value: JSON) -> object:

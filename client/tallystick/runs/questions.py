@@ -2,7 +2,8 @@
 
 Each question is the log of an agent of its own, `tallystick.questions/AGENT/ID`, where AGENT is a digest. Its first
 entry is the question and its second one the answer. Both are appended with the expected end of the log, so of two
-answers one is refused. The log is deleted when its question ends.
+answers one is refused. The log is deleted when its question ends. The shape of an answer follows its JSON in the
+entry, since the state keeps no white space.
 """
 
 from __future__ import annotations
@@ -27,11 +28,13 @@ from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency, Operation, Revision
 from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
+from tallystick._model.shaped import text_with_shape, with_stored_shape, without_shape
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import current_revision, watch
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
+from tallystick.runs.json_conversion import sent_shape
 from tallystick.runs.retry import mark_final
 from tallystick.v1 import state_pb2
 
@@ -125,7 +128,7 @@ def check_answer(question: Question, answer: object) -> JSON:
     Raises:
         Invalid: it does not fit, or is too large.
     """
-    text = encode_object(answer)
+    text = encode_object(without_shape(answer))
     value = decode(text)
     if len(text) > QUESTION_BYTES:
         raise Invalid(f"the answer has {len(text)} bytes; the limit is {QUESTION_BYTES}", reason=Reason.TOO_LARGE)
@@ -238,6 +241,9 @@ class Questions:
         if pin and pinned != asked:  # The nodes forgot the key with the log of the question that was meant.
             raise _not_found(question_id)
         answering = ops.set(f"/{_ANSWER}", check_answer(question, answer))
+        if shape := sent_shape(answer):  # Redacting the text later would drop the shape.
+            text = self._calls.redacted(log.name, answering.value_json)
+            answering = replace(answering, value_json=text_with_shape(text, shape))
         if pin or own_key or not is_answered:
             key = self._calls.key(own_key or key)
             with suppress(Conflict), if_undecided(_REPEAT_ANSWER, idempotency_key=pinned_key(f"{asked}.{key}", *call)):
@@ -427,10 +433,13 @@ class Questions:
 
     async def _state(self, log: Agent, question_id: str) -> tuple[dict[str, JSON], Revision]:
         try:
-            snapshot = await log.read(consistency=Consistency.LINEARIZABLE)
+            snapshot = await log.read(tail=2, consistency=Consistency.LINEARIZABLE)
         except NotFound:
             raise _not_found(question_id) from None
-        return snapshot.state if isinstance(snapshot.state, dict) else {}, snapshot.revision
+        state = snapshot.state if isinstance(snapshot.state, dict) else {}
+        if _ANSWER in state and snapshot.tail and (made := snapshot.tail[-1].operations):
+            state[_ANSWER] = with_stored_shape(state[_ANSWER], made[0].value_json)
+        return state, snapshot.revision
 
     async def _next_event(self, log: str, after: Revision) -> None:
         request = state_pb2.WatchRequest(namespace=self._namespace, agent=log, owner=owner_of(log))

@@ -1,14 +1,19 @@
 """The shape of a value: what its JSON doesn't say, and is stored beside it so that the value comes back as it was.
 
 The JSON itself can't change, since it identifies calls and runs. A shape has only positions and the names of classes,
-fields and time zones. It is a tree of objects with these keys:
+fields and time zones. It is a tree of dicts with these keys:
 
-    parts   the shapes of the value's fields by name, or of its items by position
-    zone    the name of a datetime's `ZoneInfo`
-    model   the name of a Pydantic model's class
-    unset   the fields of the model that were never set
-    set     those that were set, but that validation doesn't find under their alias
-    as_is   validation would refuse or change the model's JSON, so the model is built without it
+    parts     the shapes of an object's fields by name. An object is a Pydantic model or a dataclass.
+    items     the shapes of a container's items, in the order of `parts_of`
+    keys      the shapes of a dict's keys, in the same order
+    zone      the name of a datetime's `ZoneInfo`
+    class     the name of an object's class
+    unset     the fields of a model that were never set
+    set       those that were set, but that validation doesn't find under their alias
+    as_is     the object is built without its validators or `__post_init__`, which would refuse or change the value
+    changed   the object cannot be restored as it was
+
+The root has `has_classes` if the tree names any, and `sent` with the `Loss` of a receiver that takes plain JSON.
 
 A value that was stored without a shape comes back as it did in 0.3.0, so that an open run makes the same calls again.
 """
@@ -16,6 +21,7 @@ A value that was stored without a shape comes back as it did in 0.3.0, so that a
 from __future__ import annotations
 
 import dataclasses
+import functools
 import typing
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -23,14 +29,14 @@ from datetime import datetime
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from tallystick._model.conversion import is_model, parts_of, to_json
-from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON, MAX_DEPTH
+from tallystick._model.conversion import is_model, parts_of, sorted_keys, stored_fields, to_json
+from tallystick._model.json import JSON, MAX_DEPTH, decode, dumps
 from tallystick._model.shaped import Shape
 from tallystick._util.signatures import field_annotations
+from tallystick.runs.losses import SCALARS, Loss, first_loss
 
 Convert = Callable[[Any, JSON], object]
-_Compared = Callable[[object], object]
+_Objects = list[tuple[Any, Shape]]
 
 
 class Shapes:
@@ -38,149 +44,265 @@ class Shapes:
 
     Args:
         validate: returns JSON as a type, or raises `ValueError`.
-        assemble: does the same without the validators of the annotation, and keeps the models in the JSON.
+        assemble: does the same without the validators of the annotation, and keeps the objects in the JSON.
     """
 
     def __init__(self, validate: Convert, assemble: Convert) -> None:
         self._validate, self._assemble = validate, assemble
+        self._classes: dict[int, tuple[object, dict[str, type]]] = {}
+
+    def shape_as(self, wanted: object, value: object, stored: JSON) -> tuple[Shape, bool]:
+        """Return the shape of a value for an annotation, and whether the value is known to come back unchanged."""
+        objects: _Objects = []
+        shape = _describe(value, objects)
+        if not objects or self._returns(wanted, value, stored, shape):
+            return _pruned(shape), bool(objects)
+        _name_classes(shape, objects)
+        return shape, self._skip_validators(value, shape, objects, lambda: self._returns(wanted, value, stored, shape))
 
     def shape_of(self, value: object) -> Shape:
-        """Return the shape of a value, which is empty if its JSON says everything."""
-        # The next call must get the same JSON as in 0.3.0. That turned 0 into 0.0 for a float if the whole value was
-        # valid, and otherwise returned the stored JSON.
-        shape = self._shape(value, (), to_json)
-        return (
-            self._shape(value, (), lambda each: digest_of(to_json(each)))
-            if _has_as_is(shape)
-            else _without_names(shape)
-        )
+        """Return the shape of a value for any annotation. It is empty if the JSON says everything."""
+        objects: _Objects = []
+        shape = _describe(value, objects)
+        _name_classes(shape, objects)
+        outermost = [(each, to_json(each), inner) for each, inner in _outermost(value, shape)]
+
+        def changed() -> Iterator[tuple[object, Shape]]:
+            for each, stored, inner in outermost:
+                if not self._returns(type(each), each, stored, inner | {"has_classes": True}):
+                    yield each, inner
+
+        if any(changed()) and not self._skip_validators(value, shape, objects, lambda: not any(changed())):
+            for each, inner in changed():  # Only the annotation has the types of a generic class's fields.
+                inner["changed"] = not getattr(type(each), "__parameters__", ())
+        return shape
 
     def restore(self, wanted: object, value: JSON, shape: Shape) -> object:
         """Return JSON as a type. Raises `ValueError` if it doesn't fit."""
-        if _has_as_is(shape) and (built := self._with_models(_models_in(wanted), value, shape)) != value:
-            return _marked(self._assemble(wanted, built), shape)
+        if "has_classes" in shape:
+            with suppress(ValueError):  # A base class may refuse the fields of its subclass.
+                if not _has_as_is(shape) and not lost_object(valid := self._validate(wanted, value), shape):
+                    return _marked(valid, shape)
+            try:
+                if (built := self._with_objects((wanted,), value, shape)) != value:
+                    return _marked(self._assemble(wanted, built), shape)
+            except ValueError:  # Validation converts more, such as the text of a number.
+                if _has_as_is(shape):
+                    raise
         return _marked(self._validate(wanted, value), shape)
 
-    def _shape(self, value: Any, outer: tuple[int, ...], compared: _Compared | None) -> Shape:
-        """`compared` returns what validation must not change in a model. It is None inside a model that has passed."""
-        if isinstance(value, datetime):
-            return {"zone": value.tzinfo.key} if isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key else {}
-        if id(value) in outer or len(outer) >= MAX_DEPTH:  # A serializer has left it out of the JSON.
-            return {}
-        shape: Shape = {}
-        if is_model(value):
-            shape["model"], fields = type(value).__name__, type(value).model_fields
-            if unset := [name for name in fields if name not in value.model_fields_set]:
-                shape["unset"] = unset
-            renamed = [name for name, field in fields.items() if field.serialization_alias != field.validation_alias]
-            if missed := [name for name in renamed if name not in unset]:
-                shape["set"] = missed
-            if compared and self._is_valid(value, compared):
-                compared = None
-        for key, part in parts_of(value).items():
-            if inner := self._shape(part, (*outer, id(value)), compared):
-                shape.setdefault("parts", {})[key] = inner
-        if "model" in shape and compared and self._can_be_built(value, as_is := shape | {"as_is": True}):
-            return as_is
-        return shape
-
-    def _is_valid(self, model: object, compared: _Compared) -> bool:
-        with suppress(Exception):  # Validators may raise anything.
-            return compared(self._validate(type(model), to_json(model))) == compared(model)
+    def _returns(self, wanted: object, value: object, stored: JSON, shape: Shape) -> bool:
+        with suppress(Exception):  # Validators may raise anything, and may change the JSON that they get.
+            return first_loss(value, self.restore(wanted, decode(dumps(stored)), shape)) is None
         return False
 
-    def _can_be_built(self, model: Any, shape: Shape) -> bool:
-        with suppress(Exception):
-            built = _marked(self._model(type(model), to_json(model), shape), shape)
-            # A model whose validators set private attributes would be broken without them.
-            return to_json(built) == to_json(model) and (not model.__private_attributes__ or built == model)
+    def _skip_validators(self, value: object, shape: Shape, objects: _Objects, is_exact: Callable[[], bool]) -> bool:
+        """Mark objects `as_is`: all at once if that restores the value, and otherwise those that need it."""
+        shapes = [inner for each, inner in objects if _has_only_fields(each)]
+        for inner in shapes:
+            inner["as_is"] = True
+        if is_exact():
+            return True
+        for inner in shapes:
+            del inner["as_is"]
+        self._mark_invalid(value, shape)
         return False
 
-    def _with_models(self, models: Mapping[str, type], value: Any, shape: Shape) -> Any:
-        """Return JSON in which the models are objects. Only classes that the annotation names are used."""
-        if "model" in shape:
-            return self._model(models[shape["model"]], value, shape) if shape["model"] in models else value
-        if not (parts := shape.get("parts")):
-            return value
-        if isinstance(value, list):
-            return [self._with_models(models, item, parts.get(str(at), {})) for at, item in enumerate(value)]
+    def _mark_invalid(self, value: object, shape: Shape) -> None:
+        for each, inner in _outermost(value, shape):
+            with suppress(Exception):
+                if to_json(self._validate(type(each), to_json(each))) == to_json(each):
+                    continue
+            for _, part, of_part in _with_shapes(each, inner):
+                self._mark_invalid(part, of_part)
+            with suppress(Exception):
+                built = _marked(self._object(type(each), (), to_json(each), inner | {"as_is": True}), inner)
+                if to_json(built) == to_json(each) and (_has_only_fields(each) or (is_model(each) and built == each)):
+                    inner["as_is"] = True
+
+    def _with_objects(self, annotations: tuple[object, ...], value: Any, shape: Shape) -> Any:
+        """Return JSON with its objects built. Only the classes in the annotations and their subclasses are used."""
+        if "class" in shape:
+            kind = next(filter(None, (self._class(each, shape["class"]) for each in annotations)), None)
+            return value if kind is None else self._object(kind, annotations, value, shape)
+        if "items" in shape and isinstance(value, list | dict):
+            value, keys = value.copy(), sorted(value) if isinstance(value, dict) else range(len(value))
+            for key, inner in zip(keys, shape["items"], strict=False):
+                value[key] = self._with_objects(annotations, value[key], inner)
+        return value
+
+    def _class(self, wanted: object, name: str) -> type | None:
+        if id(wanted) not in self._classes:  # Not every annotation can be hashed.
+            self._classes[id(wanted)] = wanted, {kind.__name__: kind for kind in _classes_in(wanted, {})}
+        known = self._classes[id(wanted)][1]
+        if name not in known:
+            family = list(known.values())
+            for kind in family:
+                family += type.__subclasses__(kind)
+            # A class with slots is made twice, and the later one counts.
+            named = {(kind.__module__, kind.__qualname__): kind for kind in family if kind.__name__ == name}
+            if len(named) == 1:
+                (known[name],) = named.values()
+        return known.get(name)
+
+    def _object(self, kind: Any, outer: tuple[object, ...], value: JSON, shape: Shape) -> object:
+        if hasattr(kind, "model_construct"):
+            return self._model(kind, value, shape)
         if not isinstance(value, dict):
-            return value
-        keys = map(str, range(len(value))) if next(iter(parts)).isdigit() else value
-        return {
-            key: self._with_models(models, item, parts.get(at, {}))
-            for at, (key, item) in zip(keys, value.items(), strict=True)
+            return self._validate(kind, value)
+        wanted, parts = _field_annotations(kind), shape.get("parts", {})
+        given = {
+            name: self._with_objects((wanted.get(name), *outer), item, parts.get(name, {}))
+            for name, item in value.items()
         }
+        if "as_is" not in shape:
+            return self._validate(kind, value) if given == value else self._assemble(kind, given)
+        built = object.__new__(kind)
+        for field in dataclasses.fields(kind):  # The class may have gained a field since.
+            name = field.name
+            item = self._assemble(wanted[name], given[name]) if name in given else _default(field)
+            object.__setattr__(built, name, item)
+        return built
 
     def _model(self, kind: Any, value: JSON, shape: Shape) -> object:
         from pydantic import RootModel
 
-        given = {"root": value} if issubclass(kind, RootModel) else value
-        if not (shape.get("as_is") and isinstance(given, dict)):
+        given = {"root": value} if RootModel in kind.__mro__ else value
+        if not ("as_is" in shape and isinstance(given, dict)):
             return self._validate(kind, value)
-        extra, fields = dict(given), {}
+        extra, fields, parts = dict(given), {}, shape.get("parts", {})
         for name, field in kind.model_fields.items():
             if (key := field.serialization_alias or field.alias or name) in extra:
                 item: Any = extra.pop(key)
-                if inner := shape.get("parts", {}).get(name):
-                    item = self._with_models(_models_in(field.annotation), item, inner)
-                with suppress(ValueError):  # It may be newer than its class, as in the reply of an SDK.
-                    item = self._assemble(field.annotation, item)
+                if name in parts:
+                    item = self._with_objects((field.annotation,), item, parts[name])
+                if item is not None and type(item) is not field.annotation:
+                    with suppress(ValueError):  # It may be newer than its class, as in the reply of an SDK.
+                        item = self._assemble(field.annotation, item)
                 fields[field.alias or name] = item
             elif field.is_required() and name not in shape.get("unset", ()):
                 raise ValueError(f"the stored {kind.__name__} lacks the field {name!r}")
         return kind.model_construct(**extra | fields)
 
 
+def lost_object(restored: object, shape: Shape) -> Loss | None:
+    """Return the first object that a shape says was different, or of another class."""
+    name = type(restored).__name__
+    if shape.get("changed") or shape.get("class", name).partition("[")[0] != name.partition("[")[0]:
+        return Loss(shape["class"], name)
+    return next(filter(None, (lost_object(part, inner) for _, part, inner in _with_shapes(restored, shape))), None)
+
+
+def _describe(value: Any, objects: _Objects, outer: tuple[int, ...] = ()) -> Shape:
+    """Return the unset fields and time zones of a value, and add its objects to `objects`."""
+    if isinstance(value, datetime):
+        return {"zone": value.tzinfo.key} if isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key else {}
+    if type(value) in SCALARS or id(value) in outer or len(outer) >= MAX_DEPTH:  # A serializer may leave out a cycle.
+        return {}
+    shape: Shape = {}
+    parts, shapes, outer = parts_of(value), {}, (*outer, id(value))
+    for key, part in parts.items():
+        count = len(objects)
+        if type(part) not in SCALARS and ((inner := _describe(part, objects, outer)) or len(objects) > count):
+            shapes[key] = inner
+    if stored_fields(type(value)) is not None:
+        objects.append((value, shape))
+        if shapes:
+            shape["parts"] = shapes
+    elif shapes:
+        shape["items"] = [shapes.get(at, {}) for at in parts]
+    if is_model(value):
+        given = value.model_fields_set
+        for name, field in type(value).model_fields.items():
+            if name not in given or field.serialization_alias != field.validation_alias:
+                shape.setdefault("set" if name in given else "unset", []).append(name)
+    elif isinstance(value, dict) and any(keys := [_describe(key, [], outer) for key in sorted_keys(value)]):
+        shape["keys"] = keys
+    return shape
+
+
+def _pruned(shape: Shape) -> Shape:
+    """Return an empty shape in place of one that has only the places of objects."""
+    return shape if shape.keys() - {"parts", "items"} or any(map(_pruned, _inner(shape).values())) else {}
+
+
+def _name_classes(shape: Shape, objects: _Objects) -> None:
+    for each, inner in objects:
+        shape["has_classes"], inner["class"] = True, type(each).__name__
+
+
+def _inner(shape: Shape) -> dict[Any, Shape]:
+    return shape.get("parts") or dict(enumerate(shape.get("items", ())))
+
+
+def _with_shapes(value: object, shape: Shape) -> list[tuple[Any, object, Shape]]:
+    """Return the parts of a value that have a shape, each with its name or position and that shape."""
+    parts = parts_of(value) if (shapes := _inner(shape)) else {}
+    return [(key, parts[key], inner) for key, inner in shapes.items() if inner and key in parts]
+
+
+def _outermost(value: object, shape: Shape) -> _Objects:
+    if "class" in shape:
+        return [(value, shape)]
+    return [each for _, part, inner in _with_shapes(value, shape) for each in _outermost(part, inner)]
+
+
 def _has_as_is(shape: Shape) -> bool:
-    return "as_is" in shape or any(map(_has_as_is, shape.get("parts", {}).values()))
+    return "as_is" in shape or any(map(_has_as_is, _inner(shape).values()))
 
 
-def _without_names(shape: Shape) -> Shape:
-    """Leave out the names of classes, which are needed only to build models."""
-    parts = {key: inner for key, part in shape.get("parts", {}).items() if (inner := _without_names(part))}
-    return {key: each for key, each in (shape | {"parts": parts}).items() if each and key != "model"}
+def _has_only_fields(value: Any) -> bool:
+    """Return whether an object is complete without the attributes that its validators or `__post_init__` set."""
+    if is_model(value):
+        return not value.__private_attributes__
+    return parts_of(value).keys() >= {*getattr(value, "__dict__", ()), *(at.name for at in dataclasses.fields(value))}
 
 
-def _models_in(wanted: object) -> dict[str, type]:
-    """Return the outermost model classes in an annotation by name."""
-    seen: dict[int, object] = {}
+def _default(field: dataclasses.Field[object]) -> object:
+    default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+    if default is dataclasses.MISSING:
+        raise ValueError(f"the stored object lacks the field {field.name!r}")
+    return default
 
-    def search(kind: Any) -> Iterator[type]:
-        if id(kind) in seen:
-            return
-        seen[id(kind)] = kind
-        inner, origin = list(typing.get_args(kind)), typing.get_origin(kind) or kind
-        if type(origin).__name__ == "TypeAliasType":
-            inner.append(origin.__value__)
-        elif isinstance(origin, type) and hasattr(origin, "model_construct"):
-            yield origin
-        elif isinstance(origin, type) and (dataclasses.is_dataclass(origin) or issubclass(origin, dict | tuple)):
-            inner += field_annotations(origin).values() if origin is kind else [origin]
-        for each in inner:
-            yield from search(each)
 
-    return {kind.__name__: kind for kind in search(wanted)}
+_field_annotations: Callable[[type], dict[str, object]] = functools.lru_cache(maxsize=1000)(field_annotations)
+
+
+def _classes_in(wanted: Any, seen: dict[int, object]) -> Iterator[type]:
+    """Yield the outermost models and dataclasses of an annotation."""
+    if id(wanted) in seen:
+        return
+    seen[id(wanted)] = wanted
+    inner, origin = list(typing.get_args(wanted)), typing.get_origin(wanted) or wanted
+    if type(origin).__name__ == "TypeAliasType":
+        inner.append(origin.__value__)
+    elif isinstance(origin, type) and stored_fields(origin) is not None:
+        yield origin
+    elif isinstance(origin, type) and issubclass(origin, dict | tuple):
+        inner += _field_annotations(origin).values()
+    for each in inner:
+        yield from _classes_in(each, seen)
 
 
 def _marked(value: Any, shape: Shape) -> Any:
     """Give a restored value its unset fields and time zones. Its JSON stays the same."""
-    if isinstance(value, datetime):
-        return _in_zone(value, shape["zone"]) if "zone" in shape else value
+    if "zone" in shape and isinstance(value, datetime):
+        return _in_zone(value, shape["zone"])
     if is_model(value):
         value.model_fields_set.difference_update(shape.get("unset", ()))
-        value.model_fields_set.update(type(value).model_fields.keys() & shape.get("set", ()))
-    parts = parts_of(value) if "parts" in shape else {}
-    marked = {key: _marked(parts[key], inner) for key, inner in shape.get("parts", {}).items() if key in parts}
-    if not (changed := {key: part for key, part in marked.items() if part is not parts[key]}):
-        return value
-    items = (parts | changed).values()
-    if is_model(value) or dataclasses.is_dataclass(value):
+        if "set" in shape:
+            value.model_fields_set.update(type(value).model_fields.keys() & shape["set"])
+    changed = {key: new for key, part, inner in _with_shapes(value, shape) if (new := _marked(part, inner)) is not part}
+    if "parts" in shape:
         for name, part in changed.items():
             object.__setattr__(value, name, part)  # It may be frozen, or validate assignments.
-    elif isinstance(value, dict):
-        value.update(dict(zip(value, items, strict=True)))
-    elif not isinstance(value, Mapping):
+    elif isinstance(value, dict) and (changed or "keys" in shape):
+        places, keys = {key: at for at, key in enumerate(sorted_keys(value))}, dict(enumerate(shape.get("keys", ())))
+        pairs = {_marked(key, keys.get(places[key], {})): changed.get(places[key], item) for key, item in value.items()}
+        value.clear()
+        value.update(pairs)
+    elif changed and not isinstance(value, Mapping):
+        items = (parts_of(value) | changed).values()
         return type(value)(*items) if hasattr(value, "_fields") else type(value)(items)
     return value
 

@@ -33,6 +33,11 @@ STEP_OPERATIONS: Final = 10_000
 LONG: Final = 32
 """Number of items or members from which a list or an object counts as long."""
 
+_REMEDY: Final = (
+    "Annotate `state` with a class that names the exact type, or store JSON, such as "
+    'model_dump(mode="json", exclude_unset=True) for a model or the name of a time zone.'
+)
+
 _NUMBERS: Final = frozenset({bool, int, float})
 _NO_COMPARISON: Final = (TypeError, ValueError)
 """Raised for bytes in JSON text, and by objects such as arrays, whose `!=` gives no truth value."""
@@ -57,8 +62,8 @@ class StepState:
     """
 
     def __init__(self, stored: JSON, types: Types, spare: SpareCopies | None = None) -> None:
-        self._stored = stored
-        self._copy = _StateCopy(stored, {} if spare is None else spare) if types.is_json(STATE) else None
+        self._stored, self._types = stored, types
+        self._copy = _StateCopy(stored, {} if spare is None else spare, types) if types.is_json(STATE) else None
         self.value: Final = self._copy.value if self._copy else _typed(stored, types)
         self._before = stored if self._copy else to_json(self.value)
 
@@ -72,14 +77,32 @@ class StepState:
         return made if len(made) <= STEP_OPERATIONS and cost_bytes(made) < cost_bytes(whole) else whole
 
     def _typed_json(self, guard: Guard | None) -> JSON:
-        after = to_json(self.value)
+        after = whole = to_json(self.value)
         if same(self._before, after):
             return self._stored
+        self._types.log_loss(STATE, self.value, whole, _REMEDY)
         if guard is not None and not isinstance(self.value, dict):  # the next step needs the same types
             after = guard.redaction.value(after, keep_types=True)
         if hasattr(self.value, "model_dump"):
-            return keep_unknown_fields(self._stored, after, [cast("type[Model]", type(self.value))])
-        return keep_unread_fields(self._stored, self._before, after)
+            after = keep_unknown_fields(self._stored, after, [cast("type[Model]", type(self.value))])
+        else:
+            after = keep_unread_fields(self._stored, self._before, after)
+        given = to_json(self.value, has_unset_nulls=False)
+        if isinstance(whole, dict) and isinstance(given, dict) and (given := whole | given) != whole:
+            with suppress(Invalid):  # A model that was made without validation may need its nulls.
+                _typed(lean := _without_unset(after, whole, given), self._types)
+                return lean
+        return after
+
+
+def _without_unset(state: Any, whole: Any, given: Any) -> Any:
+    """Return a state without the keys that `whole` has and `given` lacks, so that they are still unset when read."""
+    if whole != given and isinstance(state, dict) and isinstance(whole, dict) and isinstance(given, dict):
+        kept = (key for key in state if key in given or whole.get(key, True) is not None)
+        return {key: _without_unset(state[key], whole.get(key), given.get(key)) for key in kept}
+    if whole != given and all(isinstance(each, list) and len(each) == len(state) for each in (state, whole, given)):
+        return list(map(_without_unset, state, whole, given))
+    return state
 
 
 def _typed(stored: JSON, types: Types) -> object:
@@ -117,8 +140,8 @@ class _StateCopy:
             that was given up may still be changing them.
     """
 
-    def __init__(self, stored: JSON, spare: SpareCopies) -> None:
-        self._stored = stored
+    def __init__(self, stored: JSON, spare: SpareCopies, types: Types) -> None:
+        self._stored, self._types = stored, types
         self._spare = spare
         self._copied: SpareCopies = {}
         self._without_numbers: set[int] = set()
@@ -177,7 +200,7 @@ class _StateCopy:
         if type(value) is list and type(stored) is list:
             return self._items_to_json(value, stored, id(stored))
         if type(value) is not dict or type(stored) is not dict or not set(map(type, value)) <= {str}:
-            return to_json(value)
+            return self._new_json(value)
         if len(value) < LONG:
             return {key: self._to_json(item, stored.get(key)) for key, item in value.items()}
         items = self._items_to_json([*value.values()], [*map(stored.get, value)], id(stored))
@@ -191,8 +214,13 @@ class _StateCopy:
         after, changed = compared or (stored[: len(items)], range(min(len(items), len(stored))))
         for index in changed:
             after[index] = self._to_json(items[index], after[index])
-        after += cast("list[JSON]", to_json(items[len(after) :]))
+        after += cast("list[JSON]", self._new_json(items[len(after) :]))
         return after
+
+    def _new_json(self, value: object) -> JSON:
+        if (converted := to_json(value)) != value:
+            self._types.log_loss(STATE, value, converted, _REMEDY)
+        return converted
 
 
 def _compared(items: list[Any], stored: list[JSON], *, has_numbers: bool) -> tuple[list[JSON], Sequence[int]]:

@@ -16,14 +16,19 @@ from tallystick.errors import Invalid, TallystickError
 from tallystick.runs.current import CURRENT
 from tallystick.runs.retry import FIRST_PAUSE_S, Backoff, GiveUp, RetryOn, RetryPolicy
 from tallystick.runs.step_function import EFFECT_KEY, StepFunction, Unfreezing, step_function
-from tallystick.runs.step_types import AsyncStep, Decorator, FilledStep, FilledT, P, PlainStep, ResultT
+from tallystick.runs.step_types import AfterOneT, AfterTwoT, AsyncStep, Decorator, FilledT, P, PlainStep, ResultT
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
+    from tallystick.runs.step_types import FilledAfterOne, FilledAfterTwo, FilledStep
 
 
 @overload
 def step(function: FilledT, /) -> FilledStep[FilledT]: ...
+@overload
+def step(function: AfterTwoT, /) -> FilledAfterTwo[AfterTwoT]: ...
+@overload
+def step(function: AfterOneT, /) -> FilledAfterOne[AfterOneT]: ...
 
 
 @overload

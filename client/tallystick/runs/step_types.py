@@ -1,13 +1,24 @@
 """What type checkers know of a step.
 
-Typing can't remove a named parameter from a signature. So the arguments of a function that has `effect_key` or `state`,
-which its callers don't pass, stay unchecked, and those of all other steps are checked.
+Typing can't remove a named parameter from a signature. So if a function has `effect_key` or `state`, which its callers
+don't pass, only the first two positional arguments before them are checked.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, TypeVarTuple, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Protocol,
+    TypeAlias,
+    TypeVar,
+    TypeVarTuple,
+    overload,
+)
 
 P = ParamSpec("P")
 Ts = TypeVarTuple("Ts")
@@ -58,22 +69,42 @@ class _TakesStateFirst(Protocol):
 
 
 _After: TypeAlias = _TakesKey[*Ts] | _TakesState[*Ts] | _TakesBoth[*Ts]
-FilledT = TypeVar(
-    "FilledT",
-    bound="""(_TakesStateFirst | _After[()] | _After[Any] | _After[Any, Any] | _After[Any, Any, Any]
-    | _After[Any, Any, Any, Any] | _After[Any, Any, Any, Any, Any])""",
+# Functions whose filled parameters come first, after one other, or after up to five. mypy needs each number named.
+FilledT = TypeVar("FilledT", bound="_TakesStateFirst | _After[()]")
+AfterOneT = TypeVar("AfterOneT", bound="_After[Any]")
+AfterTwoT = TypeVar(
+    "AfterTwoT",
+    bound="_After[Any, Any] | _After[Any, Any, Any] | _After[Any, Any, Any, Any] | _After[Any, Any, Any, Any, Any]",
 )
-"""A function with parameters that the run fills, after up to five others. mypy needs each number spelled out."""
 FunctionT_co = TypeVar("FunctionT_co", covariant=True)
+FirstT = TypeVar("FirstT")
+SecondT = TypeVar("SecondT")
 
+if TYPE_CHECKING:
 
-class FilledStep(Generic[FunctionT_co]):
-    """Such a function as a step, whether it is plain or async."""
+    class _Filled(Generic[FunctionT_co]):
+        """Such a function as a step, whether it is plain or async."""
 
-    if TYPE_CHECKING:
-
-        def __call__(self: FilledStep[Callable[..., ResultT]], /, *args: Any, **kwargs: Any) -> ResultT: ...
+        def __get__(self, instance: object, owner: type | None = None) -> FilledStep[FunctionT_co]: ...
         def done(self, *values: object) -> Any: ...
+
+    class FilledStep(_Filled[FunctionT_co]):
+        def __call__(self: _Filled[Callable[..., ResultT]], /, *args: Any, **kwargs: Any) -> ResultT: ...
+
+    class FilledAfterOne(_Filled[FunctionT_co]):
+        def __call__(
+            self: _Filled[Callable[Concatenate[FirstT, ...], ResultT]],
+            first: FirstT = ...,
+            /,
+            *args: Any,
+            **kwargs: Any,
+        ) -> ResultT: ...
+
+    class FilledAfterTwo(_Filled[FunctionT_co]):
+        def __call__(
+            self: _Filled[Callable[Concatenate[FirstT, SecondT, ...], ResultT]], first: FirstT = ...,
+            second: SecondT = ..., /, *args: Any, **kwargs: Any,
+        ) -> ResultT: ...  # fmt: skip
 
 
 class Decorator(Protocol):
@@ -81,6 +112,10 @@ class Decorator(Protocol):
 
     @overload
     def __call__(self, function: FilledT, /) -> FilledStep[FilledT]: ...
+    @overload
+    def __call__(self, function: AfterTwoT, /) -> FilledAfterTwo[AfterTwoT]: ...
+    @overload
+    def __call__(self, function: AfterOneT, /) -> FilledAfterOne[AfterOneT]: ...
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, ResultT]], /) -> AsyncStep[P, ResultT]: ...  # type: ignore[overload-overlap]
     @overload

@@ -18,13 +18,14 @@ from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast, overload
 from tallystick._blocking.portal import Portal
 from tallystick._model.conversion import encode_object
 from tallystick._model.json import JSON, JSONLike, decode, encode
-from tallystick._model.shaped import decode_result, encode_result
+from tallystick._model.shaped import decode_result, encode_result, with_shape
 from tallystick._util.caller_thread import Submit
 from tallystick._util.must_await import must_await
 from tallystick._util.signatures import signature
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.outbox.apply_operations import apply_operation
 from tallystick.runs.asking import Asking
+from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.log import Change, Effect, StoredStep
 from tallystick.runs.questions import Question, check_answer, schema_of
 from tallystick.runs.replay import Call, Replay
@@ -38,7 +39,7 @@ from tallystick.workflows.execution import UnderTest
 
 ResultT = TypeVar("ResultT")
 
-Answers: TypeAlias = "Mapping[str, JSONLike] | Callable[[Question], JSONLike]"
+Answers: TypeAlias = "Mapping[str, object] | Callable[[Question], object]"
 """Answers by question, or by a part of its text; or a function that returns the answer."""
 
 _AGENT: Final = ("test", "test", "main")
@@ -178,11 +179,13 @@ class TestAgent:
         *,
         id: str | None = None,  # noqa: A002 - as of `Agent.ask`
         response_schema: Mapping[str, JSONLike] | type | None = None,
+        as_type: type | None = None,
         timeout_s: float | None = None,
-    ) -> JSON:
+    ) -> Any:
         """Return the answer that was given to `run`."""
         scope = CURRENT.get() or self._scope
-        return await scope.run.ask(scope, decode(encode_object(question)), schema_of(response_schema), timeout_s, id)
+        value, schema = decode(encode_object(question)), as_type if response_schema is None else response_schema
+        return reader("an answer", as_type)(await scope.run.ask(scope, value, schema_of(schema), timeout_s, id))
 
     def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
         """Return a pool of threads whose tasks belong to the code that submitted them."""
@@ -209,7 +212,7 @@ class SyncTestAgent:
         self._portal = portal
         self._inner = inner
 
-    def ask(self, question: JSONLike, **options: Any) -> JSON:
+    def ask(self, question: JSONLike, **options: Any) -> Any:
         """Return the answer that was given to `run`."""
         return self._portal.run(self._inner.ask(question, **options))
 
@@ -233,9 +236,10 @@ class _Answers:
         self._answers = answers
 
     async def answer(self, _call: Call, question: Question, _timeout_s: float | None) -> JSON:
-        return check_answer(question, self._find(question))
+        value = check_answer(question, answer := self._find(question))
+        return with_shape(value, sent_shape(answer))
 
-    def _find(self, question: Question) -> JSONLike:
+    def _find(self, question: Question) -> object:
         if not isinstance(self._answers, Mapping):
             return self._answers(question)
         text = question.value if isinstance(question.value, str) else encode(question.value).decode()

@@ -7,6 +7,7 @@ import inspect
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any, Final
 
 from tallystick import ops
@@ -42,6 +43,8 @@ async def run_workflow(
     inbox: Iterable[object],
 ) -> Any:
     """Return the result of a run or raise its error, and leave the agent's final state in `state`."""
+    executed = asyncio.Event()
+    test = test._replace(on_executed=partial(asyncio.get_running_loop().call_soon_threadsafe, executed.set))
     async with AsyncExitStack() as stack:
         stack.callback(UNDER_TEST.reset, UNDER_TEST.set(test))
         local = LocalCluster(nodes=1)
@@ -52,7 +55,7 @@ async def run_workflow(
         for message in inbox:
             await agent.send(message)
         run = await agent.start(workflow, *args, id=_NAME, **kwargs)
-        await _Driver(cluster, client, stack.enter_context(cluster.connect(_NAME)), workflow, run).finish()
+        await _Driver(cluster, client, stack.enter_context(cluster.connect(_NAME)), workflow, run).finish(executed)
         final = await agent.get_state()
         state.clear()
         state.update(final if isinstance(final, dict) else {})
@@ -76,9 +79,9 @@ class _Driver:
         self._workflows = _with_children(workflow)
         self._ahead_s = self._looked_s = 0.0
 
-    async def finish(self) -> None:
+    async def finish(self, executed: asyncio.Event) -> None:
         for _ in range(SKIPPED_WAITS):
-            if not (waiting := await self._work()):
+            if not (waiting := await self._work(executed)):
                 return
             times = [each.due.timestamp() for each in waiting if each.due and each.due.timestamp() > self._looked_s]
             if not times:
@@ -98,7 +101,7 @@ class _Driver:
             while (await store.get(_NAME, _NAME, is_brief=True)).now_unix_ms < unix_s * 1000:  # noqa: ASYNC110
                 await asyncio.sleep(_LOOK_S)
 
-    async def _work(self) -> list[RunInfo]:
+    async def _work(self, executed: asyncio.Event) -> list[RunInfo]:
         """Return the runs once all of them wait, or none if the run has ended. New workers see the new time at once."""
         async with AsyncExitStack() as stack:
             if plain := [each for each in self._workflows.values() if not each.is_async]:
@@ -106,13 +109,14 @@ class _Driver:
             if others := [each for each in self._workflows.values() if each.is_async]:
                 await stack.enter_async_context(self._client.worker(*others, ttl_s=_TTL_S, grace_s=0))
             while True:
+                executed.clear()
                 self._looked_s = time.time() + self._ahead_s
                 runs = [each async for each in self._client.runs(status=_UNENDED)]
                 if await self._run.status() not in _UNENDED:
                     return []
                 if not any(map(self._is_busy, runs)):
                     return runs
-                await asyncio.sleep(_LOOK_S)
+                await executed.wait()
 
     def _is_busy(self, run: RunInfo) -> bool:
         if run.workflow not in self._workflows or run.behind:

@@ -18,7 +18,7 @@ import orjson
 from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped
-from tallystick.runs.json_conversion import Types
+from tallystick.runs.json_conversion import Types, sent_shape
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class Arguments(NamedTuple):
     kwargs: Mapping[str, object]
 
     @classmethod
-    def of(cls, args: Sequence[object], kwargs: Mapping[str, object], types: Types) -> Arguments:
+    def of(cls, args: Sequence[object], kwargs: Mapping[str, object], types: Types | None) -> Arguments:
         """Convert the arguments of a call. Raises `Invalid` if one cannot be converted to JSON."""
         plain = {"args": [*map(_plain, args)], "kwargs": {name: _plain(kwargs[name]) for name in sorted(kwargs)}}
         identity, given = cast("dict[str, JSON]", sent_json(plain)), _by_place(args, kwargs)
@@ -55,7 +55,7 @@ class Arguments(NamedTuple):
         shapes: JSON = {
             at: orjson.dumps(shape).decode()
             for at, each in given.items()
-            if not isinstance(each, Input) and (shape := types.shapes.shape_of(each))
+            if not isinstance(each, Input) and (shape := types.shapes.shape_of(each) if types else sent_shape(each))
         }
         details = {key: each for key, each in {"shapes": shapes, "inputs": inputs}.items() if each}
         return cls(identity, cast("dict[str, JSON]", details), args, kwargs)

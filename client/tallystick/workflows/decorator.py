@@ -90,17 +90,12 @@ class Workflow(Generic[ResultT]):
         except ValueError as error:
             if not is_strict:
                 return self.types.unfit(name, stored.value if isinstance(stored, Input) else stored, error)
-            fields = ", ".join(self.types.unfit_fields(name, error))
-        detail = f" (missing or wrong: {fields})" if fields else ""
+            detail = self.types.unfit_fields(name, error)
         raise Invalid(
             f"workflow {self.name}: the argument {name!r} does not fit its annotation{detail}. "
             "Start a run with another value",
             metadata={"field": name},
         )
-
-    def _log_losses(self, arguments: Arguments) -> None:
-        for each in self._with_stored(arguments):
-            self.types.log_loss(f"workflow {self.name}", *each)
 
     def _with_stored(self, arguments: Arguments) -> list[tuple[str, object, JSON]]:
         """Return the name of each argument's parameter, its value, and what is stored for it."""
@@ -267,12 +262,13 @@ def stored_call(
     name = named if isinstance(named, str) else named.name
     check_text(workflow=name)
     try:
-        arguments = Arguments.of(args, kwargs, Types(lambda: None) if isinstance(named, str) else named.types)
+        arguments = Arguments.of(args, kwargs, None if isinstance(named, str) else named.types)
     except Invalid as error:
         text = f"an argument of workflow {name}: {error.message}. Connections belong into globals"
         raise Invalid(text, reason=error.reason, metadata=error.metadata) from None
     if isinstance(named, Workflow):
-        named._log_losses(arguments)  # noqa: SLF001 - no part of the public class
+        for each in named._with_stored(arguments):  # noqa: SLF001 - no part of the public class
+            named.types.log_loss(*each)
     return name, arguments
 
 

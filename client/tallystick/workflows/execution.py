@@ -85,11 +85,13 @@ class UnderTest(NamedTuple):
         answer: replaces the wait for an answer.
         errors: gets the error of each failed run with its traceback, by the run's agent and id.
         results: gets what the function of each run has returned, before it becomes JSON.
+        on_executed: is called after each execution, in the thread of its worker.
     """
 
     answer: Callable[[Call, Question, float | None], Awaitable[JSON]]
     errors: dict[tuple[str, str], Exception]
     results: dict[tuple[str, str], object]
+    on_executed: Callable[[], object] = lambda: None
 
 
 UNDER_TEST: Final[ContextVar[UnderTest | None]] = ContextVar("tallystick_under_test", default=None)
@@ -243,10 +245,6 @@ class Execution:
     async def sleep(self, until: datetime | Duration, key: str) -> None:
         """Wait for a duration or until a time. See `Agent.sleep`."""
         await self.waits.sleep(until, key)
-
-    async def receive(self, timeout_s: float | None) -> JSON:
-        """Take the next message, or return None after the timeout. See `Agent.receive`."""
-        return await self.waits.receive(timeout_s)
 
     async def recorded_now(self, key: str) -> int:
         """Return cluster time as the first execution saw it here."""

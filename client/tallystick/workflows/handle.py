@@ -7,20 +7,18 @@ import functools
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
-from typing import Any, Generic, Literal, TypeVar, cast
+from typing import Generic, Literal, TypeVar, cast
 
 from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.json import JSON, check_text
 from tallystick._model.question_names import is_hold
-from tallystick._model.shaped import without_shape
+from tallystick._model.shaped import with_shape, without_shape
 from tallystick._util.must_await import must_await
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, TallystickError, Unavailable
-from tallystick.runs.json_conversion import Types, log_message_loss
+from tallystick.runs.json_conversion import Types, sent_shape
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.retry import mark_final
 from tallystick.runs.run import recorded
-from tallystick.runs.stored_errors import rebuilt_error
 from tallystick.v1 import common_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments, without_details
 from tallystick.workflows.execution import Execution, current_execution
@@ -34,7 +32,6 @@ from tallystick.workflows.values import (
     RunInfo,
     RunStatus,
     ScheduleInfo,
-    WorkersLost,
     is_unserved,
     schedule_info,
     steps_name,
@@ -116,7 +113,7 @@ class RunHandle(Generic[ResultT]):
         info = replace(info, warnings=await self._store.warnings(run))
         info = replace(info, arguments=without_details(await self._store.load(run.arguments)))
         if info.status is RunStatus.FAILED:
-            error = await self._error(run)
+            error = await self._store.error(run)
             return replace(info, error=f"{type(error).__name__}: {error}")
         return replace(info, result=await self._store.load(run.result)) if info.status is RunStatus.DONE else info
 
@@ -300,24 +297,11 @@ class RunHandle(Generic[ResultT]):
             case RunStatus.DONE:
                 return await self._store.load_shaped(run.result)
             case RunStatus.FAILED:
-                raise await self._error(run)
+                raise await self._store.error(run)
             case RunStatus.CANCELLED:
                 raise RunCancelled(f"run {self._id!r} of agent {self._agent!r} has no result: {why_cancelled(run)}")
             case status:
                 raise TimeoutError(f"run {self._id!r} of agent {self._agent!r} is still {status}")
-
-    async def _error(self, run: workflow_pb2.RunInfo) -> Exception:
-        stored = cast("dict[str, Any]", await self._store.load(run.result))
-        if "error" in stored:
-            frames = str(stored.get("traceback", "")).rstrip()
-            note = frames and f"Run {self._id} of agent {self._agent} raised it here:\n{frames}"
-            error = rebuilt_error(stored["error"], note)
-            mark_final(error)
-            return error
-        return WorkersLost(
-            f"run {self._id!r} of agent {self._agent!r} has lost {stored['lost_workers']} workers without completing a "
-            "step in between. Find out what ends them, and then call retry()"
-        )
 
 
 async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arguments: Arguments) -> str:
@@ -354,8 +338,7 @@ async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, 
 
     async def write(key: str) -> None:
         check_no_masked_secret(message, value)
-        log_message_loss(message, value)
-        await store.send(ref, value, store.calls.key(given_key or key))
+        await store.send(ref, with_shape(value, sent_shape(message)), store.calls.key(given_key or key))
 
     await recorded(
         "agent.send", [store.namespace, ref.agent, value, given_key], write, target=[store.namespace, ref.agent]

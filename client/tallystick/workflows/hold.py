@@ -16,6 +16,7 @@ from typing import Final
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, to_time
 from tallystick._model.question_names import id_of_hold
+from tallystick._model.shaped import without_shape
 from tallystick.errors import NotFound, TallystickError
 from tallystick.runs.divergence import Decision
 from tallystick.runs.notes import HELD, Note
@@ -69,7 +70,9 @@ class Hold:
             self._is_strict = True
             try:
                 with suppress(NotFound):
-                    self._answer = str(await self._people.wait(self._stored.agent, self._id(self._earlier), 0))
+                    self._answer = str(
+                        without_shape(await self._people.wait(self._stored.agent, self._id(self._earlier), 0))
+                    )
             except TimeoutError:
                 self._is_unanswered = True
 

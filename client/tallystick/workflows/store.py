@@ -28,10 +28,22 @@ from tallystick.runs.identity import NOTE
 from tallystick.runs.large_results import LargeResults
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.questions import Questions
+from tallystick.runs.retry import mark_final
+from tallystick.runs.step_values import StepError
+from tallystick.runs.stored_errors import rebuilt_error
 from tallystick.secrets.escaping import as_written, may_have_references
 from tallystick.v1 import common_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments, without_details
-from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, ScheduleInfo, run_info, schedule_info, steps_name
+from tallystick.workflows.values import (
+    STATUSES,
+    RunInfo,
+    RunStatus,
+    ScheduleInfo,
+    WorkersLost,
+    run_info,
+    schedule_info,
+    steps_name,
+)
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
@@ -287,6 +299,28 @@ class WorkflowStore:
                 request.after_seq = events[-1].seq
         return [event for event in events if event.kind == workflow_pb2.OUTPUT_KIND_VALUE]
 
+    async def error(self, run: workflow_pb2.RunInfo) -> Exception:
+        """Return the error of a run that has failed."""
+        stored = cast("dict[str, Any]", await self.load(run.result))
+        if "error" in stored:
+            frames = str(stored.get("traceback", "")).rstrip()
+            note = frames and f"Run {run.id} of agent {run.agent} raised it here:\n{frames}"
+            error = rebuilt_error(stored["error"], note)
+            mark_final(error)
+            return error
+        return WorkersLost(
+            f"run {run.id!r} of agent {run.agent!r} has lost {stored['lost_workers']} workers without completing a "
+            "step in between. Find out what ends them, and then call retry()"
+        )
+
+    async def _with_error(self, info: RunInfo) -> RunInfo:
+        """Add the error to a listed run that has failed. The nodes leave it out of their pages, as it can be large."""
+        if info.status is RunStatus.FAILED:
+            with suppress(Refused):  # The run may be gone by now, or the caller may not read a large error.
+                if STATUSES[(run := (await self.get(info.agent, info.id)).run).status] is RunStatus.FAILED:
+                    return replace(info, error=str(StepError.of(await self.error(run))))
+        return info
+
     async def warnings(self, run: workflow_pb2.RunInfo) -> tuple[str, ...]:
         """Return the different warnings that the replays of a run have stored."""
         steps, prefix = self.calls.client.agent(run.agent).steps, f"{steps_name(run.token)}:{NOTE}{DIVERGED}:"
@@ -305,7 +339,7 @@ class WorkflowStore:
             async for page in pages:
                 for run in page.runs:
                     if not only_held or STATUSES[run.status] != RunStatus.WAITING or any(map(is_hold, run.questions)):
-                        yield await self.info(run, page.now_unix_ms, is_paused=page.is_paused)
+                        yield await self._with_error(await self.info(run, page.now_unix_ms, is_paused=page.is_paused))
 
     async def pages(
         self, prefix: str, agent: str, workflow: str, status: str | Iterable[str] | None
@@ -331,7 +365,14 @@ class WorkflowStore:
 
     async def send(self, ref: common_pb2.AgentRef, message: JSONLike, key: str) -> None:
         request = workflow_pb2.SendMessageRequest(agent=ref, key=key, value=self.values.text(message), actor=self.actor)
-        await self.write(lambda stub: stub.SendMessage, request, key)
+        try:
+            await self.write(lambda stub: stub.SendMessage, request, key)
+        except Invalid as error:  # Nodes count the shape in the size, and those before 0.4.0 also compare it.
+            if error.reason not in (Reason.TOO_LARGE, Reason.KEY_REUSED) or without_shape(message) is message:
+                raise
+            await self.send(ref, without_shape(message), key)
+            if error.reason is Reason.TOO_LARGE:
+                logger.warning("a message to agent %s is so large that its objects were sent as plain JSON", ref.agent)
 
     async def schedules(self, prefix: str) -> AsyncGenerator[ScheduleInfo, None]:
         check_text(prefix=prefix)

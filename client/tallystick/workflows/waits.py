@@ -129,7 +129,7 @@ class Waits:
         else:  # The duration is no part of its identity, so code may compute it from the clock or draw it at random.
             await self.recorded(SLEEP, key, milliseconds("until", until) / 1000, self.waiting)
 
-    async def receive(self, timeout_s: float | None) -> JSON:
+    async def receive(self, timeout_s: float | None, read: Callable[[JSON], Any]) -> JSON:
         """Take the next message, or return None after the timeout. See `Agent.receive`."""
         if timeout_s is not None:
             timeout_s = milliseconds("timeout_s", timeout_s) / 1000
@@ -159,7 +159,10 @@ class Waits:
         if (note := notes.get(UNSEEN, digest_of(name))) is not None:
             notes.withdraw([note])
         if message is not None:
-            record_received(scope, Received(message, put_back))
+            try:
+                message = read(message)
+            finally:  # A race also warns about a loser whose message didn't fit.
+                record_received(scope, Received(message, put_back))
         return message
 
     async def answer(self, call: Call, question: Question, timeout_s: float | None) -> JSON:
@@ -193,7 +196,8 @@ class Waits:
         except TimeoutError:
             raise unanswered(question.id) from None
         with suppress(Invalid):
-            return check_answer(question, answer)
+            check_answer(question, answer)
+            return answer
         return await self._people.ask(question, timeout_s)  # That drops an answer which doesn't fit.
 
     async def _own_run(self) -> workflow_pb2.RunResponse:

@@ -27,7 +27,7 @@ from tallystick.runs.scope import outside_runs
 from tallystick.v1 import lease_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.decorator import Workflow
-from tallystick.workflows.execution import Blocking, Execution, current_execution
+from tallystick.workflows.execution import UNDER_TEST, Blocking, Execution, current_execution
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.store import WorkflowStore
@@ -301,6 +301,8 @@ class Worker:
 
     def _on_executed(self, task: asyncio.Task[None]) -> None:
         execution = self._executions.pop(task)
+        if test := UNDER_TEST.get():
+            test.on_executed()
         if execution.id == self._last_run and execution.is_end_stored:
             self._concurrency = 0
         if not self._executions:  # A run that has to be executed alone may have waited for this.

@@ -191,7 +191,13 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
     async def SendMessage(self, request: pb.SendMessageRequest, context: Context) -> pb.SendMessageResponse:
         target, actor = _target(request.agent), calls.actor(context, request.actor)
         command = inbox.SendMessage(self._log.unix_ms(), target, request.key, request.value, actor)
-        done = await self._log.submit(command, calls.timeout_s(context), inbox.MessageResult)
+        try:
+            done = await self._log.submit(command, calls.timeout_s(context), inbox.MessageResult)
+        except Invalid as error:  # The white space behind a message is its shape, which older clients don't send.
+            known = error.reason is Reason.KEY_REUSED and self._read(lambda: self._rows.message(target, request.key))
+            if not known or known.value.rstrip() != request.value.rstrip():
+                raise
+            done = inbox.MessageResult(known, replayed=True)
         return pb.SendMessageResponse(header=self._headers.make(), replayed=done.replayed)
 
     @calls.unary

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import aclosing
+from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
 from typing import Any, Literal
@@ -14,13 +16,14 @@ from typing_extensions import TypedDict
 
 import tallystick
 from tallystick import Invalid, ops
+from tallystick.runs.json_conversion import reader
 from tallystick.runs.previews import error_line
 from tallystick.workflows.arguments import Input
 from tallystick_node.cli.json_input import read_argument
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.versions import Since
 from tests.simulated.workflows.harness import happened, has_status, simulated
-from tests.support.typed_values import BERLIN, NEWER, NOON, Change, Choice, Order, Price, types_of
+from tests.support.typed_values import BERLIN, NEWER, NOON, Box, Change, Choice, Move, Order, Price, types_of
 
 Things = tuple[Change, Price, Order, Choice, datetime, str]
 
@@ -119,6 +122,7 @@ async def test_a_strict_run_fails_before_its_code_begins(cluster, client):
             with pytest.raises(Invalid, match="'volumes' does not fit"):
                 await (await client.agent("a").start("count_volumes", volumes)).result()
     assert not happened
+    assert ["'volumes' does not fit" in run.error async for run in client.runs()] == [True, True]
 
 
 @pytest.mark.parametrize(
@@ -135,6 +139,10 @@ async def test_a_strict_run_fails_before_its_code_begins(cluster, client):
         (float, '"2"', 2.0),
         (bool, '"false"', False),
         (bool, "False", False),
+        (bool, "no", False),
+        (bool, "0", False),
+        (bool | None, "Yes", True),
+        (bool | str, "no", "no"),
         (Decimal, "1.10", Decimal("1.10")),
         (dict[str, list[int]], '{"a": ["1"]}', {"a": [1]}),
         (list[str], "[1]", ["1"]),
@@ -149,7 +157,7 @@ def test_an_input_fits_its_annotation(wanted, text, expected):
 
 
 @pytest.mark.parametrize(
-    ("wanted", "value"), [(int, 1.5), (int, "true"), (int, None), (str, 1.1), (bool, "no"), (PositiveInt, -50)]
+    ("wanted", "value"), [(int, 1.5), (int, "true"), (int, None), (str, 1.1), (bool, "maybe"), (PositiveInt, -50)]
 )
 def test_an_input_is_never_rounded_or_guessed(wanted, value):
     with pytest.raises(ValueError, match=r"expected|greater than 0"):
@@ -175,12 +183,108 @@ async def test_a_secret_that_would_arrive_as_asterisks_is_refused(cluster, clien
     await agent.send("**********")
 
 
+@tallystick.workflow
+async def take_things(agent):
+    with pytest.raises(Invalid, match=r"as_type` \(missing or wrong: value\)"):
+        await agent.receive(as_type=Price)
+    check(await agent.receive(as_type=Things))
+    answer = await agent.ask("Which?", id="q", as_type=dict[str, Price | Change])
+    assert (answer["b"], answer["a"].model_fields_set) == (Price(value=5), {"name"})
+    await agent.sleep(3600)
+    return await agent.receive()
+
+
+async def answer_first(client, answer):
+    async with aclosing(client.questions(follow=True)) as questions:
+        await client.answer((await anext(questions)).id, answer)
+
+
+@pytest.mark.slow
 @simulated()
-async def test_what_will_arrive_changed_is_logged(cluster, client, caplog):
-    await client.agent("a").start(count_copies, Order())
-    await client.agent("a").send(Order())
-    assert "its argument 'copies' has a value of type Order, which a run gets as dict" in caplog.text
-    assert "a message has a value of type Order" in caplog.text
+async def test_typed_messages_and_answers_arrive_as_they_were_sent(cluster, client):
+    agent = client.agent("a")
+    for message in ({}, things_with(""), Change()):
+        await agent.send(message)
+    async with client.worker(take_things):
+        run = await agent.start(take_things)
+        await answer_first(client, {"b": Price(value=5), "a": Change(name="Ann")})
+        assert await run.result() == {"name": None, "eMail": None, "share": 0}
+
+
+@simulated()
+async def test_a_shape_neither_identifies_a_message_nor_makes_it_too_large(cluster, client, caplog):
+    forms = [Price(value=5), {"value": 500}]
+    for key, messages in enumerate([forms, forms[::-1]]):
+        for message in messages:
+            await client.agent("a").send(message, key=key)
+    await client.agent("a").send(Change(name="x" * (512 * 1024 - 50)))
+    assert "sent as plain JSON" in caplog.text
+
+
+@dataclass
+class Tally:
+    count: int = field(default=0, init=False, compare=False)
+
+
+def counted():
+    tally = Tally()
+    tally.count = 1
+    return tally
+
+
+@pytest.mark.slow
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize(
+    ("wanted", "value"),
+    [(Tally, counted()), (Box[Change], Box[Change](content=Move(city="Oslo"))), (Any, Order()), (Any, (1,))],
+)
+@simulated()
+async def test_what_arrives_changed_is_logged_on_every_route(cluster, client, caplog, wanted, value):
+    def given():
+        return wanted, value
+
+    async def keep(state):
+        state["kept"] = value
+        return value
+
+    async def take(agent, direct=None, named=None):
+        await keep()
+        await agent.receive(as_type=given()[0])
+        await agent.ask("Which?", as_type=given()[0])
+
+    reader.cache_clear()
+    keep.__annotations__ = {"state": dict[str, wanted], "return": wanted}
+    take.__annotations__ = {"direct": wanted, "named": wanted}
+    keep, take, agent = tallystick.step(name=f"keep-{id(value)}")(keep), tallystick.workflow(take), client.agent("a")
+    await client.agent("later").start(take, value, at=3600)
+    await agent.send(value)
+    async with client.worker(take):
+        run = await agent.start("take", named=value)
+        await answer_first(client, value)
+        await run.result()
+    routes = ["result", "'state'", "'direct'", "'named'", "a message", "an answer"]
+    assert [each for each in routes if f"{each} has a value of type" in caplog.text] == routes
+
+
+class Chat(BaseModel):
+    said: list[Choice] = []
+    title: str | None = None
+
+
+@simulated()
+async def test_the_models_in_a_typed_state_gain_no_nulls(cluster, client):
+    @tallystick.step
+    async def say_in_chat(fields, state: Chat):
+        state.said.append(Choice(reason="stop", **fields))
+
+    async def chat(agent):
+        await say_in_chat({})
+        await say_in_chat({"text": None})
+
+    agent, stop = client.agent("a"), {"reason": "stop"}
+    await agent.save({"said": [stop | {"newer": None}]})
+    await agent.run(chat)
+    assert await agent.get_state() == {"said": [stop | {"newer": None}, stop, stop | {"text": None}], "title": None}
 
 
 @simulated()

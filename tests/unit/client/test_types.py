@@ -34,6 +34,14 @@ async def pay(order: int, amount: int, *, effect_key: str) -> int:
 @tallystick.step
 async def close(ticket: int, state: dict[str, Any]) -> None: ...
 
+@tallystick.step
+async def note(state: dict[str, Any], text: str) -> None: ...
+
+class Shop:
+    @tallystick.step
+    async def ship(self, order: int, effect_key: str) -> int:
+        return order
+
 async def plain(agent: Agent, text: str) -> str:
     return text
 
@@ -60,7 +68,20 @@ async def main(agent: Agent, any_workflow: tallystick.Workflow[int] = count) -> 
     await draft(5)  # mistake
     assert_type(await pay(1, amount=2), int)
     await pay.done(1)
-    await close(1)
+    assert_type(await close(1), None)
+    await close(ticket=1)
+    await note("a")
+    assert_type(await Shop().ship(1), int)
+    list(map(pay, [1], [2]))
+    await close("1")  # mistake
+    await pay(1, "2")  # mistake
+    await agent.start(count, 5, at=5)  # mistake
+    await agent.start(count, "a", "b", timeout=5)  # mistake
+    await agent.start(count, 5, if_busy="reject")  # mistake
+    assert_type(await agent.ask("Where?", as_type=Shop), Shop)
+    assert_type(await agent.receive(as_type=list[Shop]), list[Shop])
+    assert_type(await agent.receive(as_type=Shop, timeout_s=1), Shop | None)
+    await agent.receive(as_type=Shop | int)
     assert_type(await agent.ask("Sure?"), bool)
     assert_type(await agent.ask("How many?", response_schema=int), int)
     print((await agent.ask("Who?", response_schema={"type": "object"}))["name"])

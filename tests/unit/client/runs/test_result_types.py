@@ -96,6 +96,7 @@ def restored(annotation: object, value: object) -> object:
     ("annotation", "value"),
     [
         (Quote, Quote(1)),
+        (Quote, Offer(1)),
         (Tree, Tree(None, [Tree(Quote(1))])),
         (Quote | Offer, Offer(1, "new")),
         (dict[int, str], {7: "fraud", -1: ""}),
@@ -130,7 +131,6 @@ def test_types_of_the_standard_library_come_back(
         (None, {"a": [(1, 2)]}, "type tuple, which a run gets as list"),
         (dict, {7: "fraud"}, "type int, which a run gets as str"),
         (dict[str, int], Counter("a"), "type Counter, which a run gets as dict"),
-        (Quote, Offer(1), "type Offer, which a run gets as Quote"),
         ("Decimal", Quote(1), "outside `if TYPE_CHECKING`"),
     ],
 )

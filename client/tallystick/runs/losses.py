@@ -1,0 +1,86 @@
+"""Find the part of a value that comes back from the store as something else."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any, Final, NamedTuple
+
+from tallystick._model.conversion import is_model
+from tallystick._model.secret import Secret
+
+SCALARS: Final = frozenset({str, bytes, int, float, bool, type(None)})
+
+
+class Loss(NamedTuple):
+    """A part that comes back changed. Only the names of the types are kept, since values must not be logged."""
+
+    given: str
+    restored: str
+    lacks_keys: bool = False
+
+    def described(self, remedy: str) -> str:
+        """Return what happens, and what to do about it. `remedy` says how to keep a type."""
+        if self.lacks_keys:
+            return (
+                "a dict with keys that its annotation doesn't list, and a run gets it without them. "
+                "To keep them, annotate it as dict[str, Any]"
+            )
+        if self.given == self.restored:
+            return (
+                f"a value of type {self.given} that is different once it is stored as JSON. "
+                "A run gets the stored value, so use only what JSON can hold, in fields that the constructor takes"
+            )
+        return (
+            f"a value of type {self.given}, which a run gets as {self.restored}, since it is stored as JSON. {remedy}"
+        )
+
+
+def first_loss(given: Any, restored: Any) -> Loss | None:
+    """Return the first part of a value that has another type or value after it was restored; None if there is none."""
+    kind, other = type(given), type(restored)
+    if given is restored or kind is Secret:  # A secret is meant to come back as its reference.
+        return None
+    if kind is not other and {kind, other} != {int, float}:  # A field of type float takes an int.
+        return Loss(kind.__qualname__, other.__qualname__)
+    if kind is datetime and _has_zone_rules(given) != _has_zone_rules(restored):
+        return first_loss(given.tzinfo, restored.tzinfo)
+    if kind in SCALARS or (both := _parts(given, restored)) is None:
+        return None if given == restored else Loss(kind.__qualname__, kind.__qualname__)
+    if len(both[0]) != len(both[1]):
+        return Loss(kind.__qualname__, kind.__qualname__)
+    return next(filter(None, map(first_loss, *both)), None)
+
+
+def first_lost_key(plain: object, restored: object) -> Loss | None:
+    """Do the same for JSON, from which Pydantic removes the keys that a `TypedDict` doesn't have."""
+    if isinstance(plain, dict) and isinstance(restored, dict):
+        if len(restored) < len(plain):
+            return Loss("dict", "dict", lacks_keys=True)
+        plain, restored = list(plain.values()), list(map(restored.get, plain))
+    if isinstance(plain, list) and isinstance(restored, list):
+        return next(filter(None, map(first_lost_key, plain, restored)), None)
+    return None
+
+
+def _has_zone_rules(time: datetime) -> bool:
+    return time.tzinfo is not None and time.tzinfo.utcoffset(None) is None
+
+
+def _parts(given: Any, restored: Any) -> list[Any] | None:
+    """Return the items or fields of two values of one type; None if they are compared as a whole."""
+    both = [given, restored]
+    if isinstance(given, list | tuple | deque):
+        return both
+    if is_model(given):
+        fields = type(given).model_fields
+        return [[*map(vars(each).get, fields), each.model_extra] for each in both]
+    if isinstance(given, Mapping):
+        return [[*each, *each.values()] for each in both]
+    if not dataclasses.is_dataclass(given):
+        return None
+    names = [each.name for each in dataclasses.fields(given) if each.compare or not each.name.startswith("_")]
+    names += [name for name in getattr(restored, "__dict__", ()) if not (name in names or name.startswith("_"))]
+    return [[getattr(each, name, None) for name in names] for each in both]
