@@ -13,11 +13,13 @@ from typing import TypeVar
 from tallystick._model import convert
 from tallystick._model.conversion import encode_object
 from tallystick._model.json import JSONLike, ObjectLike, check_text, key_text
+from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import (
     Appended,
     Mutation,
 )
 from tallystick._rpc.calls import AnswerT, Method
+from tallystick._rpc.for_run import for_run
 from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Refused
@@ -92,6 +94,8 @@ async def append(
         epoch=writer.fence.epoch,
         actor=writer.actor,
     )
+    if expected_seq == 0 and writer.name.startswith(QUESTIONS):
+        request.for_run = for_run(calls, writer.ref.namespace)
     convert.add_mutations(request, mutations)
     observing = calls.observing
     if checkpoint is not None:

@@ -17,6 +17,7 @@ from typing import Final, TypeAlias
 
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import Calls
+from tallystick._rpc.for_run import for_run
 from tallystick.errors import QuotaExceeded, Reason
 from tallystick.payloads.chunking import BLOCK_BYTES, Chunker
 from tallystick.payloads.manifest import PAYLOAD_BYTES, PAYLOAD_CHUNKS, Chunk, chunk_of, pack
@@ -46,6 +47,7 @@ class Upload:
         self._calls = calls
         self._namespace = namespace
         self._actor = actor
+        self._for_run = for_run(calls, namespace)
         self._progress = progress
         self._timeout_s = timeout_s
         self._chunks: list[Chunk] = []
@@ -113,7 +115,7 @@ class Upload:
     async def _send(self, batch: dict[Chunk, bytes]) -> None:
         missing = await self._missing(batch)
         for request in _requests(data for chunk, data in batch.items() if chunk.hash in missing):
-            request.namespace, request.actor = self._namespace, self._actor
+            request.namespace, request.actor, request.for_run = self._namespace, self._actor, self._for_run
             answer = await self._calls.write(
                 lambda node: node.payloads.PutChunks, request, key="", timeout_s=self._timeout_s
             )
@@ -140,7 +142,7 @@ class Upload:
 
     async def _send_manifest(self) -> PayloadInfo:
         request = payload_pb2.PutPayloadRequest(
-            namespace=self._namespace, manifest=pack(self._chunks), actor=self._actor
+            namespace=self._namespace, manifest=pack(self._chunks), actor=self._actor, for_run=self._for_run
         )
         answer = await self._calls.write(
             lambda node: node.payloads.PutPayload, request, key="", timeout_s=self._timeout_s

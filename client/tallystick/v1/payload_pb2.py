@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from tallystick.v1 import common_pb2 as tallystick_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btallystick/v1/payload.proto\x12\rtallystick.v1\x1a\x1atallystick/v1/common.proto\"\xbd\x01\n\x0bPayloadInfo\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06\x63hunks\x18\x03 \x01(\r\x12\x12\n\nreferences\x18\x04 \x01(\x04\x12\x17\n\x0f\x63reated_unix_ms\x18\x05 \x01(\x04\x12\x17\n\x0ftouched_unix_ms\x18\x06 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x07 \x01(\t\x12)\n\x08revision\x18\x08 \x01(\x0b\x32\x17.tallystick.v1.Revision\"d\n\x12\x46indMissingRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\x0e\n\x06hashes\x18\x03 \x03(\x0c\"U\n\x13\x46indMissingResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x0f\n\x07missing\x18\x02 \x03(\x0c\"D\n\x10PutChunksRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x63hunks\x18\x02 \x03(\x0c\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\"}\n\x11PutChunksResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x0e\n\x06stored\x18\x02 \x01(\r\x12)\n\x08revision\x18\x03 \x01(\x0b\x32\x17.tallystick.v1.Revision\"G\n\x11PutPayloadRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x10\n\x08manifest\x18\x02 \x01(\x0c\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\"\x82\x01\n\x12PutPayloadResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12+\n\x07payload\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.PayloadInfo\x12\x10\n\x08replayed\x18\x03 \x01(\x08\"{\n\x16\x44\x65scribePayloadRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\n\n\x02id\x18\x03 \x01(\x0c\x12\x15\n\rwith_manifest\x18\x04 \x01(\x08\"\x87\x01\n\x17\x44\x65scribePayloadResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12+\n\x07payload\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.PayloadInfo\x12\x10\n\x08manifest\x18\x03 \x01(\x0c\"s\n\x13ListPayloadsRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x0c\x12\r\n\x05limit\x18\x04 \x01(\r\"\x97\x01\n\x14ListPayloadsResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12,\n\x08payloads\x18\x02 \x03(\x0b\x32\x1a.tallystick.v1.PayloadInfo\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\x14\n\x0cstored_bytes\x18\x04 \x01(\x04\"\x8f\x01\n\x11GetPayloadRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\n\n\x02id\x18\x03 \x01(\x0c\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x13\n\x06length\x18\x05 \x01(\x04H\x00\x88\x01\x01\x42\t\n\x07_length\"a\n\x12GetPayloadResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x32\x99\x04\n\x0ePayloadService\x12T\n\x0b\x46indMissing\x12!.tallystick.v1.FindMissingRequest\x1a\".tallystick.v1.FindMissingResponse\x12N\n\tPutChunks\x12\x1f.tallystick.v1.PutChunksRequest\x1a .tallystick.v1.PutChunksResponse\x12Q\n\nPutPayload\x12 .tallystick.v1.PutPayloadRequest\x1a!.tallystick.v1.PutPayloadResponse\x12`\n\x0f\x44\x65scribePayload\x12%.tallystick.v1.DescribePayloadRequest\x1a&.tallystick.v1.DescribePayloadResponse\x12W\n\x0cListPayloads\x12\".tallystick.v1.ListPayloadsRequest\x1a#.tallystick.v1.ListPayloadsResponse\x12S\n\nGetPayload\x12 .tallystick.v1.GetPayloadRequest\x1a!.tallystick.v1.GetPayloadResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btallystick/v1/payload.proto\x12\rtallystick.v1\x1a\x1atallystick/v1/common.proto\"\xbd\x01\n\x0bPayloadInfo\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06\x63hunks\x18\x03 \x01(\r\x12\x12\n\nreferences\x18\x04 \x01(\x04\x12\x17\n\x0f\x63reated_unix_ms\x18\x05 \x01(\x04\x12\x17\n\x0ftouched_unix_ms\x18\x06 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x07 \x01(\t\x12)\n\x08revision\x18\x08 \x01(\x0b\x32\x17.tallystick.v1.Revision\"d\n\x12\x46indMissingRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\x0e\n\x06hashes\x18\x03 \x03(\x0c\"U\n\x13\x46indMissingResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x0f\n\x07missing\x18\x02 \x03(\x0c\"U\n\x10PutChunksRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x63hunks\x18\x02 \x03(\x0c\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0f\n\x07\x66or_run\x18\x1e \x01(\t\"}\n\x11PutChunksResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x0e\n\x06stored\x18\x02 \x01(\r\x12)\n\x08revision\x18\x03 \x01(\x0b\x32\x17.tallystick.v1.Revision\"X\n\x11PutPayloadRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x10\n\x08manifest\x18\x02 \x01(\x0c\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0f\n\x07\x66or_run\x18\x1e \x01(\t\"\x82\x01\n\x12PutPayloadResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12+\n\x07payload\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.PayloadInfo\x12\x10\n\x08replayed\x18\x03 \x01(\x08\"{\n\x16\x44\x65scribePayloadRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\n\n\x02id\x18\x03 \x01(\x0c\x12\x15\n\rwith_manifest\x18\x04 \x01(\x08\"\x87\x01\n\x17\x44\x65scribePayloadResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12+\n\x07payload\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.PayloadInfo\x12\x10\n\x08manifest\x18\x03 \x01(\x0c\"s\n\x13ListPayloadsRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x0c\x12\r\n\x05limit\x18\x04 \x01(\r\"\x97\x01\n\x14ListPayloadsResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12,\n\x08payloads\x18\x02 \x03(\x0b\x32\x1a.tallystick.v1.PayloadInfo\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\x14\n\x0cstored_bytes\x18\x04 \x01(\x04\"\x8f\x01\n\x11GetPayloadRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\n\n\x02id\x18\x03 \x01(\x0c\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x13\n\x06length\x18\x05 \x01(\x04H\x00\x88\x01\x01\x42\t\n\x07_length\"a\n\x12GetPayloadResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x32\x99\x04\n\x0ePayloadService\x12T\n\x0b\x46indMissing\x12!.tallystick.v1.FindMissingRequest\x1a\".tallystick.v1.FindMissingResponse\x12N\n\tPutChunks\x12\x1f.tallystick.v1.PutChunksRequest\x1a .tallystick.v1.PutChunksResponse\x12Q\n\nPutPayload\x12 .tallystick.v1.PutPayloadRequest\x1a!.tallystick.v1.PutPayloadResponse\x12`\n\x0f\x44\x65scribePayload\x12%.tallystick.v1.DescribePayloadRequest\x1a&.tallystick.v1.DescribePayloadResponse\x12W\n\x0cListPayloads\x12\".tallystick.v1.ListPayloadsRequest\x1a#.tallystick.v1.ListPayloadsResponse\x12S\n\nGetPayload\x12 .tallystick.v1.GetPayloadRequest\x1a!.tallystick.v1.GetPayloadResponse0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,25 +39,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FINDMISSINGRESPONSE']._serialized_start=368
   _globals['_FINDMISSINGRESPONSE']._serialized_end=453
   _globals['_PUTCHUNKSREQUEST']._serialized_start=455
-  _globals['_PUTCHUNKSREQUEST']._serialized_end=523
-  _globals['_PUTCHUNKSRESPONSE']._serialized_start=525
-  _globals['_PUTCHUNKSRESPONSE']._serialized_end=650
-  _globals['_PUTPAYLOADREQUEST']._serialized_start=652
-  _globals['_PUTPAYLOADREQUEST']._serialized_end=723
-  _globals['_PUTPAYLOADRESPONSE']._serialized_start=726
-  _globals['_PUTPAYLOADRESPONSE']._serialized_end=856
-  _globals['_DESCRIBEPAYLOADREQUEST']._serialized_start=858
-  _globals['_DESCRIBEPAYLOADREQUEST']._serialized_end=981
-  _globals['_DESCRIBEPAYLOADRESPONSE']._serialized_start=984
-  _globals['_DESCRIBEPAYLOADRESPONSE']._serialized_end=1119
-  _globals['_LISTPAYLOADSREQUEST']._serialized_start=1121
-  _globals['_LISTPAYLOADSREQUEST']._serialized_end=1236
-  _globals['_LISTPAYLOADSRESPONSE']._serialized_start=1239
-  _globals['_LISTPAYLOADSRESPONSE']._serialized_end=1390
-  _globals['_GETPAYLOADREQUEST']._serialized_start=1393
-  _globals['_GETPAYLOADREQUEST']._serialized_end=1536
-  _globals['_GETPAYLOADRESPONSE']._serialized_start=1538
-  _globals['_GETPAYLOADRESPONSE']._serialized_end=1635
-  _globals['_PAYLOADSERVICE']._serialized_start=1638
-  _globals['_PAYLOADSERVICE']._serialized_end=2175
+  _globals['_PUTCHUNKSREQUEST']._serialized_end=540
+  _globals['_PUTCHUNKSRESPONSE']._serialized_start=542
+  _globals['_PUTCHUNKSRESPONSE']._serialized_end=667
+  _globals['_PUTPAYLOADREQUEST']._serialized_start=669
+  _globals['_PUTPAYLOADREQUEST']._serialized_end=757
+  _globals['_PUTPAYLOADRESPONSE']._serialized_start=760
+  _globals['_PUTPAYLOADRESPONSE']._serialized_end=890
+  _globals['_DESCRIBEPAYLOADREQUEST']._serialized_start=892
+  _globals['_DESCRIBEPAYLOADREQUEST']._serialized_end=1015
+  _globals['_DESCRIBEPAYLOADRESPONSE']._serialized_start=1018
+  _globals['_DESCRIBEPAYLOADRESPONSE']._serialized_end=1153
+  _globals['_LISTPAYLOADSREQUEST']._serialized_start=1155
+  _globals['_LISTPAYLOADSREQUEST']._serialized_end=1270
+  _globals['_LISTPAYLOADSRESPONSE']._serialized_start=1273
+  _globals['_LISTPAYLOADSRESPONSE']._serialized_end=1424
+  _globals['_GETPAYLOADREQUEST']._serialized_start=1427
+  _globals['_GETPAYLOADREQUEST']._serialized_end=1570
+  _globals['_GETPAYLOADRESPONSE']._serialized_start=1572
+  _globals['_GETPAYLOADRESPONSE']._serialized_end=1669
+  _globals['_PAYLOADSERVICE']._serialized_start=1672
+  _globals['_PAYLOADSERVICE']._serialized_end=2209
 # @@protoc_insertion_point(module_scope)

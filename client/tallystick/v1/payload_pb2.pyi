@@ -129,8 +129,11 @@ class PutChunksRequest(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     CHUNKS_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    FOR_RUN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     actor: _builtins.str
+    for_run: _builtins.str
+    """the token of the run that writes this; refused as StaleOwner if that run is gone"""
     @_builtins.property
     def chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """at most 64 chunks and 1 MiB in total"""
@@ -141,10 +144,11 @@ class PutChunksRequest(_message.Message):
         namespace: _builtins.str = ...,
         chunks: _abc.Iterable[_builtins.bytes] | None = ...,
         actor: _builtins.str = ...,
+        for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "chunks", b"chunks", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "chunks", b"chunks", "for_run", b"for_run", "namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -185,20 +189,24 @@ class PutPayloadRequest(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     MANIFEST_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    FOR_RUN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     manifest: _builtins.bytes
     """at most 32,768 chunks and 1 GiB; empty: the empty payload"""
     actor: _builtins.str
+    for_run: _builtins.str
+    """the token of the run that writes this; refused as StaleOwner if that run is gone"""
     def __init__(
         self,
         *,
         namespace: _builtins.str = ...,
         manifest: _builtins.bytes = ...,
         actor: _builtins.str = ...,
+        for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "manifest", b"manifest", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "for_run", b"for_run", "manifest", b"manifest", "namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

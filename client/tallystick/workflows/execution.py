@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
+from tallystick._rpc.for_run import WRITER, Writer
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, NotFound, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClaimedLease
@@ -131,6 +132,7 @@ class Execution:
         self.children: Final = FailedChildren(self.store, stored)
         self.is_end_stored = False
         self._was_stopped = False
+        self._writer = Writer(self.store.calls, self.store.namespace, stored.token)
         self._calls: ClientCalls = self.store.calls
         self._agent_log = log
         self._people = self.store.questions
@@ -174,6 +176,7 @@ class Execution:
 
     async def execute(self) -> None:
         """Run the function, and store how it has ended unless the run was suspended."""
+        WRITER.set(self._writer)
         watchers = [asyncio.create_task(each) for each in (self._watch_lease(), self._watch_deadline())]
         for watcher in watchers:
             watcher.add_done_callback(partial(self._on_watcher_end, asyncio.current_task()))
@@ -229,8 +232,11 @@ class Execution:
 
     async def keep_state(self, seq: int) -> None:
         """Keep retention from removing a state that may be older than the run, since each replay reads it again."""
+        await self._tell_node(read_seq=seq + 1)
+
+    async def _tell_node(self, **fields: Any) -> None:
         request, ref = workflow_pb2.AddOutputRequest(), self.store.ref(self.agent[1])
-        request.batches.add(agent=ref, number=self.number, epoch=self._stored.epoch, read_seq=seq + 1)
+        request.batches.add(agent=ref, number=self.number, epoch=self._stored.epoch, **fields)
         await self.store.write(lambda stub: stub.AddOutput, request)
 
     @property
@@ -422,7 +428,7 @@ class Execution:
         )
         async with self.gate.write():  # A pause writes under the run's lease, which this ends.
             await self._lease.ended_by(self.store.write(lambda stub: stub.EndRun, request))
-        self.is_end_stored = True
+        self.is_end_stored, self._writer.token = True, ""
 
     async def _store_suspension(self, request: workflow_pb2.SuspendRunRequest) -> None:
         request.agent.CopyFrom(self.store.ref(self.agent[1]))
@@ -434,10 +440,11 @@ class Execution:
         await self._calls.background.settle(self.agent[1])
         async with self.gate.write():
             await self._lease.ended_by(self.store.write(lambda stub: stub.SuspendRun, request))
+        self._writer.token = ""
 
     @asynccontextmanager
     async def _storing_question(self, question: Question) -> AsyncGenerator[None]:
-        """No lease guards the log of a question, so look before and after the write whether the run was taken away."""
+        """Older nodes store the question of an erased run, and all nodes that of an ended one, so look twice."""
         if not await self._is_gone():
             yield
             if not await self._is_gone():
@@ -468,9 +475,12 @@ class Execution:
             self.abandon()
 
     async def _watch_deadline(self) -> None:
-        if self._stored.deadline_unix_ms and not self._stored.cancel:
+        if (self._stored.deadline_unix_ms or self._stored.timeout_ms) and not self._stored.cancel:
             request = workflow_pb2.CancelRunRequest(agent=self.store.ref(self.agent[1]), id=self.id)
             with suppress(Suspended, TallystickError), self.suspension.reaching_store():
+                if not self._stored.deadline_unix_ms:  # The clocks disagreed at the claim. This waits until they agree.
+                    self._stored.deadline_unix_ms = await self.waits.now_unix_ms() + self._stored.timeout_ms
+                    await self._tell_node(deadline_unix_ms=self._stored.deadline_unix_ms)
                 await self.waits.sleep_until(self._stored.deadline_unix_ms)
                 await self.store.write(lambda stub: stub.CancelRun, request)
 

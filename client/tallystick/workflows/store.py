@@ -19,6 +19,7 @@ from tallystick._model.shaped import without_shape
 from tallystick._model.step_names import prefix_of_delays
 from tallystick._rpc.call_limits import RUNS_READ
 from tallystick._rpc.calls import AnswerT, RequestT
+from tallystick._rpc.for_run import for_run, is_same_cluster
 from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
 from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
@@ -63,6 +64,7 @@ _IF_BUSY: Final = {
     "reject": workflow_pb2.IF_BUSY_REJECT,
     "interrupt": workflow_pb2.IF_BUSY_INTERRUPT,
 }
+_FOR_RUN: Final = (workflow_pb2.StartRunRequest, workflow_pb2.SendMessageRequest, workflow_pb2.SetScheduleRequest)
 _HELD: Final = "held"
 _PAGE: Final = 200
 
@@ -93,8 +95,7 @@ class WorkflowStore:
 
     def is_same(self, other: WorkflowStore) -> bool:
         """Return whether both reach the same namespace of the same cluster."""
-        addresses, others = ({each.address for each in store.calls.endpoints.all()} for store in (self, other))
-        return self.namespace == other.namespace and not addresses.isdisjoint(others)
+        return self.namespace == other.namespace and is_same_cluster(self.calls, other.calls)
 
     async def load(self, text: bytes) -> JSON:
         """Return a stored value as the program gets it."""
@@ -108,6 +109,8 @@ class WorkflowStore:
         self, method: Callable[[Stub], UnaryUnaryMultiCallable[RequestT, AnswerT]], request: RequestT, key: str = ""
     ) -> AnswerT:
         """Send a write that is safe to repeat."""
+        if isinstance(request, _FOR_RUN):
+            request.for_run = for_run(self.calls, self.namespace)
         with needs_upgraded_nodes("a workflow"):
             answer = await self.calls.write(lambda node: method(node.workflows), request, key=key, timeout_s=None)
         self.calls.session.saw_header(answer.header)

@@ -201,6 +201,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
             actor=actor,
             schemas=self._reads.registry.position(target.namespace),  # `core` refuses it if there are newer ones
             checkpoint=checkpoint,
+            for_run=request.for_run and self._for_run(request.for_run),
             expected_hash=request.expected_hash,
         )
         return RequestedAppend(command, request.mutations, request.idempotency_key)

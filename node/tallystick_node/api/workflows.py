@@ -22,7 +22,7 @@ from tallystick_node.api.headers import Headers
 from tallystick_node.consensus.limits import CLOCKS_AGREE_S
 from tallystick_node.core import checks, limits
 from tallystick_node.core.types import Target
-from tallystick_node.core.workflows import inbox, output, records, runs, schedules
+from tallystick_node.core.workflows import inbox, lineage, output, records, runs, schedules
 from tallystick_node.core.workflows.records import RunRecord, RunStatus, Schedule, Text, WaitKind, Work
 from tallystick_node.core.workflows.runs import RunsResult
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
@@ -100,6 +100,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             fingerprint=runs.fingerprint_of(request.workflow, request.arguments) if has_details else b"",
             has_marks=self._is_upgraded,
             reserves=request.reserves and self._is_upgraded,
+            for_run=self._for_run(request.for_run),
         )
         response = await self._submit(command, context)
         if response.replayed:
@@ -190,7 +191,9 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
     @calls.unary
     async def SendMessage(self, request: pb.SendMessageRequest, context: Context) -> pb.SendMessageResponse:
         target, actor = _target(request.agent), calls.actor(context, request.actor)
-        command = inbox.SendMessage(self._log.unix_ms(), target, request.key, request.value, actor)
+        command = inbox.SendMessage(
+            self._log.unix_ms(), target, request.key, request.value, actor, self._for_run(request.for_run)
+        )
         try:
             done = await self._log.submit(command, calls.timeout_s(context), inbox.MessageResult)
         except Invalid as error:  # The white space behind a message is its shape, which older clients don't send.
@@ -215,6 +218,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             next_time_unix_ms(cron, timezone, now),
             calls.actor(context, request.actor),
             request.key,
+            self._for_run(request.for_run),
         )
         return await self._submit_schedule(command, context)
 
@@ -338,6 +342,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
                     each.batch,
                     _events(each.events),
                     each.read_seq if self._is_upgraded else 0,
+                    each.deadline_unix_ms if self._is_upgraded else 0,
                 ),
                 "",
             )
@@ -525,6 +530,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
 
     def _add_related(self, info: pb.RunInfo, run: RunRecord, texts: Sequence[Text]) -> None:
         rows = self._rows
+        info.usage = lineage.usage_of(rows, run)
         for which in texts:
             setattr(info, which.name.lower(), rows.text(run.number, which))
         if (parent := rows.run_numbered(run.parent)) is not None:

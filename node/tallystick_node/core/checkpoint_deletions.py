@@ -18,6 +18,7 @@ from tallystick_node.core.hashing import hash_log_event, pack_u64
 from tallystick_node.core.idempotency import add_receipt, find_receipt, receipt_name
 from tallystick_node.core.payloads import find_payload_ids
 from tallystick_node.core.types import Applied
+from tallystick_node.core.workflows.records import Mark
 
 if TYPE_CHECKING:
     from tallystick_node.core.logs import CheckpointEvent
@@ -131,7 +132,9 @@ def remove_checkpoints(tables: Tables, log: LogRecord, taken: Sequence[Checkpoin
     seqs = {each.seq for each in taken if find_payload_ids(each.metadata, each.pending_calls)}
     anchor = tables.retention.anchor(log)
     if anchor is not None:
-        seqs.update(tables.retention.drop_states(log, anchor.point.seq))
+        unended = () if log.parent else tables.workflows.unended(log.target, limits.QUEUED_RUNS)
+        read = [seq for run in unended for seq in tables.workflows.mark(run.number, Mark.OLDEST_READ)]
+        seqs.update(tables.retention.drop_states(log, min([anchor.point.seq, *read])))
     for seq in sorted(seqs):
         release_unused_payloads(tables, log, seq, time_unix_ms)
 

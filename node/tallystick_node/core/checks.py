@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
+from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason, StaleOwner
 from tallystick_node.core import limits
 from tallystick_node.core.json_values import parse_json
 from tallystick_node.core.types import MAIN, Idempotency, Target
@@ -18,6 +18,7 @@ from tallystick_node.core.types import MAIN, Idempotency, Target
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import LogRecord
+    from tallystick_node.core.workflows.records import RunRecord
 
 _NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._:/@-]{{0,{limits.NAME_CHARS - 1}}}")
 
@@ -184,3 +185,11 @@ def checkpoint_not_found(target: Target, name: str) -> NotFound:
         reason=Reason.CHECKPOINT_NOT_FOUND,
         metadata={"checkpoint": name},
     )
+
+
+def find_writer(tables: Tables, namespace: str, for_run: str) -> RunRecord | None:
+    """Return the run whose token a command has, if any. Its lease doesn't guard what it writes outside its own log."""
+    run = tables.workflows.run_with_token(for_run) if for_run else None
+    if for_run and (run is None or run.namespace != namespace):
+        raise StaleOwner("the run that makes this write has been deleted or erased, so nothing more is stored for it")
+    return run

@@ -23,6 +23,7 @@ from tallystick_node.core.logs import DeleteAgent, remove_agent
 from tallystick_node.core.payloads import CollectPayloads, PayloadRecord, PayloadsCollectedEvent, chunks_of
 from tallystick_node.core.teams import DeleteTeamCheckpoint
 from tallystick_node.core.types import MAIN, Applied, Idempotency, LogRecord, Target
+from tallystick_node.core.workflows.uploads import unused_uploads
 
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Event, Tables
@@ -162,6 +163,9 @@ def _delete(tables: Tables, command: EraseAgent, key: Idempotency) -> list[Event
     """Delete the logs and team checkpoints, and mark the payloads."""
     now_unix_ms, namespace = command.time_unix_ms, command.target.namespace
     own, uploads = tables.erasures.payloads(command), _Uploads(tables, command)
+    unused, loose, times = unused_uploads(tables, command.target)
+    uploads.own_times.update(times)
+    tables.payloads.save_chunks([each._replace(touched_unix_ms=_ERASED_UNIX_MS) for each in loose])
     events: list[Event] = []
     for name in tables.erasures.team_checkpoints(command, is_alone=True):
         deletion = DeleteTeamCheckpoint(now_unix_ms, namespace, name, actor=command.actor)
@@ -170,7 +174,7 @@ def _delete(tables: Tables, command: EraseAgent, key: Idempotency) -> list[Event
         if (log := tables.log(target)) is not None:
             events += remove_agent(tables, DeleteAgent(now_unix_ms, target, key, actor=command.actor), log)
     tables.erasures.hash_deletion_keys(command)
-    for before in own:
+    for before in (*own, *unused):
         record = tables.payloads.payload(namespace, before.id)
         if record is None or record.references:
             continue
@@ -189,11 +193,11 @@ class _Uploads:
         written = [log.time_unix_ms for log in tables.erasures.logs(command)]
         last_unix_ms = max(written, default=tables.erasures.newest_deletion_unix_ms(command) or 0)
         self._since_unix_ms = max(last_unix_ms, command.time_unix_ms - limits.ERASE_UPLOAD_MS)
-        self._deletions = tables.erasures.deletion_times(command.target.namespace, self._since_unix_ms)
+        self.own_times = set(tables.erasures.deletion_times(command.target.namespace, self._since_unix_ms))
 
     def may_need(self, touched_unix_ms: int) -> bool:
         """Return whether it was stored lately, after the agent's last write. Deletions touch payloads too."""
-        return touched_unix_ms > self._since_unix_ms and touched_unix_ms not in self._deletions
+        return touched_unix_ms > self._since_unix_ms and touched_unix_ms not in self.own_times
 
 
 def _mark(tables: Tables, record: PayloadRecord, uploads: _Uploads) -> None:

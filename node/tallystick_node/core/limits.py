@@ -305,7 +305,10 @@ USAGE_FIRST_ANCESTORS: Final = 8
 """Runs at the beginning of a chain whose sums get the usage of all its runs, however long it is."""
 
 USAGE_OPEN_ANCESTORS: Final = 256
-"""Open or failed runs in the middle of a long chain whose sums get the usage of all later runs."""
+"""Runs in the middle of a long chain, mostly open or failed ones, to whose sums later usage is added at once."""
+
+RUN_UPLOADS: Final = 1024
+"""The newest requests with chunks, and the newest payloads, of a run that an erasure finds without a reference."""
 
 RUN_RESERVED_MS: Final = 10_000
 """How long workers leave a run that is ready to the caller of `Agent.run`."""

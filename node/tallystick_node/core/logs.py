@@ -59,6 +59,7 @@ class Append:
     head: bytes | None = None
     checkpoint: Checkpoint | None = None
     expected_hash: bytes = b""
+    for_run: str = ""
 
     def check(self) -> None:
         checks.check_target(self.target)
@@ -212,6 +213,8 @@ class DeleteResult:
 def append(tables: Tables, command: Append) -> Applied:
     log = tables.log(command.target)
     is_new = log is None
+    if command.for_run:
+        checks.find_writer(tables, command.target.namespace, command.for_run)
     log = log or new_log(tables, command.target, command.idempotency, command.time_unix_ms)
     known: tuple[MutationEvent | CheckpointEvent, RememberedKey] | None
     known = find_replayed(tables, log, command.idempotency, MutationEvent, CheckpointEvent)

@@ -66,6 +66,7 @@ class PutChunks:
     namespace: str
     chunks: tuple[bytes, ...]
     actor: str = ""
+    for_run: str = ""
 
     def check(self) -> None:
         checks.check_name("namespace", self.namespace)
@@ -81,6 +82,7 @@ class PutPayload:
     namespace: str
     manifest: bytes
     actor: str = ""
+    for_run: str = ""
 
     def check(self) -> None:
         checks.check_name("namespace", self.namespace)

@@ -37,7 +37,7 @@ from tallystick_node.core import (
 )
 from tallystick_node.core.hashing import pack_u64
 from tallystick_node.core.types import Applied, Refusal
-from tallystick_node.core.workflows import inbox, output, runs, schedules
+from tallystick_node.core.workflows import inbox, output, runs, schedules, uploads
 from tallystick_node.core.workflows.records import WorkflowEvent, WorkflowTables
 from tallystick_node.versions import Since
 
@@ -112,7 +112,13 @@ def _command(
 
 COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
     [
-        _command(logs.Append, logs.append, checkpoint=Since.APPEND_CHECKPOINTS, expected_hash=Since.EXPECTED_HASHES),
+        _command(
+            logs.Append,
+            logs.append,
+            checkpoint=Since.APPEND_CHECKPOINTS,
+            for_run=Since.RUN_LIFECYCLE,
+            expected_hash=Since.EXPECTED_HASHES,
+        ),
         _command(logs.Checkpoint, logs.take_checkpoint, expected_hash=Since.EXPECTED_HASHES),
         _command(logs.DeleteAgent, logs.delete_agent),
         _command(agent_deletions.DeleteAgents, agent_deletions.delete_agents, Since.REMOVALS),
@@ -148,8 +154,8 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(contexts.SealContext, contexts.seal_context),
         _command(contexts.StartEpoch, contexts.start_epoch),
         _command(contexts.SaveVersion, contexts.save_version),
-        _command(payloads.PutChunks, payloads.put_chunks),
-        _command(payloads.PutPayload, payloads.put_payload),
+        _command(payloads.PutChunks, uploads.put_chunks, for_run=Since.RUN_LIFECYCLE),
+        _command(payloads.PutPayload, uploads.put_payload, for_run=Since.RUN_LIFECYCLE),
         _command(payloads.CollectPayloads, payloads.collect_payloads),
         _command(retention.SetRetention, retention.set_retention),
         _command(
@@ -164,6 +170,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
             fingerprint=Since.ARGUMENT_DETAILS,
             has_marks=Since.RUN_LIFECYCLE,
             reserves=Since.RUN_LIFECYCLE,
+            for_run=Since.RUN_LIFECYCLE,
         ),
         _command(
             runs.ClaimRuns,
@@ -180,10 +187,16 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(runs.RetryRun, runs.retry, Since.WORKFLOWS),
         _command(runs.ResumeRuns, runs.resume, Since.WORKFLOWS),
         _command(runs.RemoveEndedRuns, runs.remove_ended, Since.WORKFLOWS, keeps_needed=Since.RUN_LIFECYCLE),
-        _command(output.AddOutput, output.add, Since.WORKFLOWS, read_seq=Since.RUN_LIFECYCLE),
-        _command(inbox.SendMessage, inbox.send, Since.WORKFLOWS),
+        _command(
+            output.AddOutput,
+            output.add,
+            Since.WORKFLOWS,
+            read_seq=Since.RUN_LIFECYCLE,
+            deadline_unix_ms=Since.RUN_LIFECYCLE,
+        ),
+        _command(inbox.SendMessage, inbox.send, Since.WORKFLOWS, for_run=Since.RUN_LIFECYCLE),
         _command(inbox.TakeMessage, inbox.take, Since.WORKFLOWS),
-        _command(schedules.SetSchedule, schedules.set_schedule, Since.WORKFLOWS),
+        _command(schedules.SetSchedule, schedules.set_schedule, Since.WORKFLOWS, for_run=Since.RUN_LIFECYCLE),
         _command(schedules.DeleteSchedule, schedules.delete, Since.WORKFLOWS),
         _command(schedules.FireSchedule, schedules.fire, Since.WORKFLOWS),
     ]

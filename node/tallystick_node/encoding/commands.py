@@ -273,6 +273,8 @@ def _add_attempt(message: log_pb2.Command, command: Append, known: Idempotency |
         idempotency = body.idempotency
         idempotency.key, idempotency.fingerprint = known
     _encode_validation(body, command)
+    if command.for_run:
+        body.for_run = command.for_run
     if command.checkpoint is not None:  # a retry may append first, and take the checkpoint by a command of its own
         body.checkpoint.CopyFrom(checked_message(command.checkpoint).checkpoint)
 
@@ -299,6 +301,7 @@ def _decode_append(time_unix_ms: int, message: log_pb2.Append) -> Append:
         message.head if message.HasField("head") else None,
         _decode_checkpoint(message.checkpoint, time_unix_ms=time_unix_ms) if message.HasField("checkpoint") else None,
         message.expected_hash,
+        message.for_run,
     )
 
 

@@ -27,6 +27,27 @@ async def receiving(agent):
     return await agent.receive()
 
 
+@tallystick.workflow
+async def never_suspended(agent):
+    await asyncio.sleep(86400)
+
+
+@tallystick.step
+async def key_of_payment(effect_key):
+    return effect_key
+
+
+@tallystick.workflow
+async def paying_child(agent):
+    return await key_of_payment()
+
+
+@tallystick.workflow
+async def runs_its_child(agent):
+    await agent.receive()
+    return await agent.client.agent("child").run(paying_child)
+
+
 def format_of(cluster, node_id):
     sql = SqliteConnection(database_path(cluster, node_id), busy_timeout_s=1)
     try:
@@ -107,9 +128,14 @@ def test_no_timer_fires_or_is_set_while_the_clocks_disagree():
             assert [(run.agent, run.status) async for run in other.runs()] == [("now", "done"), ("later", "queued")]
             limited = await other.agent("limited").start(receiving, timeout=5)
             await has_status(limited, "waiting")
-            cluster.jump_clock("a", 2 * 86400)
-            await has_status(later, "waiting")
-            await has_status(limited, "cancelled")  # Its time limit begins once the clocks agree.
+            async with other.worker(never_suspended):
+                busy = await other.agent("busy").start(never_suspended, timeout=5)
+                await has_status(busy, "running")
+                cluster.jump_clock("a", 2 * 86400)
+                await has_status(later, "waiting")
+                for run in (limited, busy):  # Their time limits begin once the clocks agree.
+                    await has_status(run, "cancelled")
+                assert (await busy.info()).detail == (await limited.info()).detail
         await cluster.start("c")
 
     play(scenario, nodes=3)
@@ -235,3 +261,21 @@ def test_a_worker_leaves_a_node_that_is_cut_off_while_runs_of_others_become_due(
         cluster.heal()
 
     play(scenario, nodes=3)
+
+
+@pytest.mark.slow
+def test_agent_run_in_a_workflow_keeps_its_effect_keys_after_a_restore():
+    async def pay(cluster):
+        async with cluster.connect() as client, client.worker(runs_its_child):
+            await client.resume_runs()
+            run = await client.agent("parent").start(runs_its_child, id="r")
+            await has_status(run, "waiting")
+            backup = await saved(client)
+            await client.agent("parent").send("go")
+            return backup, await run.result()
+
+    with SimCluster(nodes=1, seed=1) as cluster:
+        backup, key = cluster.run(pay)
+    with SimCluster(nodes=1, seed=2) as cluster:
+        restore_all(cluster, backup)
+        assert cluster.run(pay)[1] == key

@@ -9,6 +9,8 @@ from datetime import UTC, datetime
 import pytest
 
 import tallystick
+from tallystick._rpc.calls import Calls
+from tallystick.v1 import payload_pb2
 from tallystick_node.core import limits
 from tests.simulated.workflows.harness import (
     happened,
@@ -315,3 +317,115 @@ async def test_a_steps_own_cancelled_error_is_remembered_like_a_failure(cluster,
         await run.cancel()
         await has_status(run, "cancelled")
     assert happened.count("attempt") == (1 if suppresses else 2)
+
+
+def hold_back(monkeypatch, kind):
+    """Delay the requests of one type on their way, until the returned event is set."""
+    released, write = asyncio.Event(), Calls.write
+
+    async def delayed(calls, method, request, **options):
+        if type(request).__name__ != kind:
+            return await write(calls, method, request, **options)
+        happened.append("on its way")
+        await released.wait()
+        answer = await write(calls, method, request, **options)
+        happened.append("applied")
+        return answer
+
+    monkeypatch.setattr(Calls, "write", delayed)
+    return released
+
+
+@tallystick.workflow
+async def writes_elsewhere(agent, kind):
+    other = agent.client.agent("other")
+    match kind:
+        case "Append":
+            await agent.ask("Elm Street?")
+        case "StartRun":
+            await other.run(until_told, "Elm Street")
+        case "SendMessage":
+            await other.send("Elm Street")
+        case "SetSchedule":
+            await other.schedule("daily", until_told, "Elm Street", cron="0 0 * * *")
+    return "Elm Street" * 30_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "kind", ["Append", "StartRun", "SendMessage", "SetSchedule", "PutChunks", "PutPayload", "EndRun"]
+)
+@simulated()
+async def test_nothing_stays_of_a_write_that_an_erasure_overtakes(cluster, client, monkeypatch, kind):
+    async def stored_bytes():
+        request, how = payload_pb2.ListPayloadsRequest(namespace=client.namespace), tallystick.Consistency.LINEARIZABLE
+        read = client._calls.read(lambda node: node.payloads.ListPayloads, request, consistency=how, timeout_s=None)
+        return (await read).stored_bytes
+
+    await client.payloads.put(b"of someone else")
+    before = await stored_bytes()
+    run = await client.agent("a").start(writes_elsewhere, kind)
+    released = hold_back(monkeypatch, f"{kind}Request")
+    async with client.worker(writes_elsewhere, ttl_s=300):
+        await has_happened("on its way")
+        await run.cancel(force=True)
+        await client.agent("a").erase()
+        released.set()
+        await cluster.sleep(5)
+    assert happened == ["on its way"]
+    assert ([each async for each in client.agents()], await stored_bytes()) == ([], before)
+
+
+@simulated()
+async def test_a_read_fails_at_once_if_a_compaction_overtakes_it(cluster, client, monkeypatch):
+    agent, released = client.agent("prices"), hold_back(monkeypatch, "AddOutputRequest")
+    for price in range(4):
+        await agent.update({"price": price})
+    async with client.worker(back_to_first_price):
+        run = await agent.start(back_to_first_price)
+        await has_happened("on its way")
+        await agent.compact()
+        released.set()
+        with pytest.raises(tallystick.Compacted):
+            await run.result(timeout_s=10)
+
+
+@pytest.mark.slow
+@simulated()
+async def test_compaction_keeps_a_checkpoint_behind_the_log_that_an_open_run_has_read(cluster, client):
+    agent = client.agent("prices")
+    await agent.update({"price": 0})
+    await agent.checkpoint("first")
+    await agent.pin("first")
+    for price in range(1, 4):
+        await agent.update({"price": price})
+    await agent.compact()
+    await agent.unpin("first")
+    async with client.worker(back_to_first_price):
+        run = await agent.start(back_to_first_price)
+        await has_status(run, "waiting")
+        await agent.compact()
+        await agent.send("go")
+        assert await run.result() == {"price": 0}
+
+
+@tallystick.workflow
+async def chain_link(agent, left):
+    tallystick.usage(runs=1)
+    if left:
+        await agent.client.agent("leaf").start(chain_link, 0)
+        await agent.client.agent(f"link{left % 3}").start(chain_link, left - 1, id=str(left - 1))
+
+
+@pytest.mark.slow
+@simulated()
+async def test_every_run_of_a_chain_has_the_usage_of_all_later_ones(cluster, client, monkeypatch):
+    for name, limit in {"USAGE_ANCESTORS": 1, "USAGE_FIRST_ANCESTORS": 1, "USAGE_OPEN_ANCESTORS": 10}.items():
+        monkeypatch.setattr(limits, name, limit)
+    async with client.worker(chain_link):
+        await client.agent("first").start(chain_link, 24)
+        await cluster.sleep(20)
+    for deleted in range(3):
+        sums = {int(each.id): each.usage["runs"] async for each in client.runs(prefix="link")}
+        assert sums == {left: 2 * left + 1 for left in range(24) if (left + 1) % 3 >= deleted}
+        await client.agent(f"link{deleted}").delete()

@@ -321,7 +321,11 @@ class MemoryTables:
         self.schemas = MemorySchemas(self.branches.line)
         self.erasures = SimpleNamespace(count=0)
         self.workflows = SimpleNamespace(
-            exist=False, run_with_token=lambda token: None, keys_of=lambda *_: (), count_rows=lambda *_: 0
+            exist=False,
+            unended=lambda *_: (),
+            run_with_token=lambda token: None,
+            keys_of=lambda *_: (),
+            count_rows=lambda *_: 0,
         )
         self.last_log = 0
         self.events: list[Event] = []

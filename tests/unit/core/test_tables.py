@@ -16,7 +16,8 @@ from tallystick_node.storage.state.events import CHECKPOINT_REMAINS
 from tests.unit.encoding.test_recorded_bytes import SAMPLES
 
 VERSIONS = {
-    "Append": (1, 8),
+    **dict.fromkeys(["Append", "PutChunks", "PutPayload"], (1, 8)),
+    **dict.fromkeys(["SendMessage", "SetSchedule"], (7, 8)),
     "Checkpoint": (1, 8),
     "AcquireLease": (1, 2),
     "ReleaseLease": (1, 2),
@@ -32,8 +33,8 @@ VERSIONS = {
     "EraseAgent": (4, 5),
     **dict.fromkeys(["StartRun", "ClaimRuns", "CancelRun", "AddOutput", "RemoveEndedRuns"], (7, 8)),
     **dict.fromkeys(["SuspendRun", "EndRun", "RetryRun", "ResumeRuns"], (7, 7)),
-    **dict.fromkeys(["PassOnChanges", "SendMessage", "TakeMessage"], (7, 7)),
-    **dict.fromkeys(["SetSchedule", "DeleteSchedule", "FireSchedule"], (7, 7)),
+    **dict.fromkeys(["PassOnChanges", "TakeMessage"], (7, 7)),
+    **dict.fromkeys(["DeleteSchedule", "FireSchedule"], (7, 7)),
 }
 """The versions that read a command without its optional fields, and with all of them. Others need 1."""
 

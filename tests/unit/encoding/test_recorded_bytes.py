@@ -85,7 +85,7 @@ COMPLETED = completed_mutation("s", 2, b"1", "why", READ, operations=[operation(
 TAKEN = completed_mutation("s", 1, b"[1]", "")
 
 SAMPLES = [
-    Append(7, LOG, MUTATIONS, KEY, 2, 3, "me", 4, HASH, CHECKPOINT, HASH[:8]),
+    Append(7, LOG, MUTATIONS, KEY, 2, 3, "me", 4, HASH, CHECKPOINT, HASH[:8], "token"),
     replace(CHECKPOINT, expected_hash=HASH[:8]),
     DeleteAgent(7, LOG, KEY, 2, "me", 3),
     DeleteAgents(
@@ -116,14 +116,16 @@ SAMPLES = [
     SealContext(7, GUID, 3, "me"),
     StartEpoch(7, GUID, 4, 99, b"base", "me"),
     SaveVersion(7, GUID, 3, "v1", b"cursor", b"content", LOG, "c1", "me"),
-    PutChunks(7, "n", (b"one", b"two"), "me"),
-    PutPayload(7, "n", HASH + (3).to_bytes(4), "me"),
+    PutChunks(7, "n", (b"one", b"two"), "me", "token"),
+    PutPayload(7, "n", HASH + (3).to_bytes(4), "me", "token"),
     CollectPayloads(7, "n", 2, 3),
     SetRetention(7, "n", RetentionPolicy(2, 3, 4, "archive"), "me"),
     CompactLog(7, LOG, 2, HASH, "me", True, True, "archive"),
     PinCheckpoint(7, LOG, "c1", True, "me"),
     RegisterSchema(7, "n", Subject(SubjectKind.STATE, "team/"), 2, b"{}", Compatibility.NONE, "me"),
-    runs.StartRun(7, AGENT, "r", "w", b"[1]", 2, 3, runs.IfBusy.INTERRUPT, 4, True, "me", True, b"f", True, True),
+    runs.StartRun(
+        7, AGENT, "r", "w", b"[1]", 2, 3, runs.IfBusy.INTERRUPT, 4, True, "me", True, b"f", True, True, "token"
+    ),
     runs.ClaimRuns(7, "n", ("w", "v"), (2, 3), "team/", "a", "holder", "claim", 1000, 4, "me", True, True, 5, 6, True),
     runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me"),
     runs.EndRun(7, AGENT, 2, 3, RunStatus.FAILED, b"[1]", 4, ("s2", "s1"), "me"),
@@ -132,10 +134,10 @@ SAMPLES = [
     runs.RetryRun(7, AGENT, "r", 2),
     runs.ResumeRuns(7),
     runs.RemoveEndedRuns(7, 2, 3, True),
-    output.AddOutput(7, AGENT, 2, 3, 4, (OutputEvent(OutputKind.USAGE, "s", 5, b'{"tokens":6}'),), 7),
-    inbox.SendMessage(7, AGENT, "key", b"[1]", "me"),
+    output.AddOutput(7, AGENT, 2, 3, 4, (OutputEvent(OutputKind.USAGE, "s", 5, b'{"tokens":6}'),), 7, 8),
+    inbox.SendMessage(7, AGENT, "key", b"[1]", "me", "token"),
     inbox.TakeMessage(7, AGENT, 2, 3, "s", step_begun_mutation("s", 1, b"", ""), TAKEN, "me", 4),
-    schedules.SetSchedule(7, AGENT, "daily", "w", b"[1]", "0 9 * * *", "Europe/Berlin", 2, "me", "key"),
+    schedules.SetSchedule(7, AGENT, "daily", "w", b"[1]", "0 9 * * *", "Europe/Berlin", 2, "me", "key", "token"),
     schedules.DeleteSchedule(7, AGENT, "daily", "key"),
     schedules.FireSchedule(7, AGENT, "daily", 2, 3),
 ]

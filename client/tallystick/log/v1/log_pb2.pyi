@@ -477,6 +477,7 @@ class Append(_message.Message):
     HEAD_FIELD_NUMBER: _builtins.int
     CHECKPOINT_FIELD_NUMBER: _builtins.int
     EXPECTED_HASH_FIELD_NUMBER: _builtins.int
+    FOR_RUN_FIELD_NUMBER: _builtins.int
     expected_seq: _builtins.int
     epoch: _builtins.int
     actor: _builtins.str
@@ -486,6 +487,7 @@ class Append(_message.Message):
     """hash of the log's head when the state was validated"""
     expected_hash: _builtins.bytes
     """as in tallystick.v1.AppendRequest"""
+    for_run: _builtins.str
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -511,10 +513,11 @@ class Append(_message.Message):
         head: _builtins.bytes | None = ...,
         checkpoint: Global___Checkpoint | None = ...,
         expected_hash: _builtins.bytes = ...,
+        for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "_head", b"_head", "checkpoint", b"checkpoint", "expected_seq", b"expected_seq", "head", b"head", "idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "_head", b"_head", "actor", b"actor", "checkpoint", b"checkpoint", "epoch", b"epoch", "expected_hash", b"expected_hash", "expected_seq", b"expected_seq", "head", b"head", "idempotency", b"idempotency", "mutations", b"mutations", "schemas", b"schemas", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "_head", b"_head", "actor", b"actor", "checkpoint", b"checkpoint", "epoch", b"epoch", "expected_hash", b"expected_hash", "expected_seq", b"expected_seq", "for_run", b"for_run", "head", b"head", "idempotency", b"idempotency", "mutations", b"mutations", "schemas", b"schemas", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
@@ -1524,8 +1527,10 @@ class PutChunks(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     CHUNKS_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    FOR_RUN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     actor: _builtins.str
+    for_run: _builtins.str
     @_builtins.property
     def chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -1534,10 +1539,11 @@ class PutChunks(_message.Message):
         namespace: _builtins.str = ...,
         chunks: _abc.Iterable[_builtins.bytes] | None = ...,
         actor: _builtins.str = ...,
+        for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "chunks", b"chunks", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "chunks", b"chunks", "for_run", b"for_run", "namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1552,20 +1558,23 @@ class PutPayload(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     MANIFEST_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    FOR_RUN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     manifest: _builtins.bytes
     """as in tallystick.v1.PutPayloadRequest"""
     actor: _builtins.str
+    for_run: _builtins.str
     def __init__(
         self,
         *,
         namespace: _builtins.str = ...,
         manifest: _builtins.bytes = ...,
         actor: _builtins.str = ...,
+        for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "manifest", b"manifest", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "for_run", b"for_run", "manifest", b"manifest", "namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2052,6 +2061,7 @@ class StartRun(_message.Message):
     FINGERPRINT_FIELD_NUMBER: _builtins.int
     HAS_MARKS_FIELD_NUMBER: _builtins.int
     RESERVES_FIELD_NUMBER: _builtins.int
+    FOR_RUN_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -2065,6 +2075,7 @@ class StartRun(_message.Message):
     fingerprint: _builtins.bytes
     has_marks: _builtins.bool
     reserves: _builtins.bool
+    for_run: _builtins.str
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2084,10 +2095,11 @@ class StartRun(_message.Message):
         fingerprint: _builtins.bytes = ...,
         has_marks: _builtins.bool = ...,
         reserves: _builtins.bool = ...,
+        for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "fingerprint", b"fingerprint", "has_marks", b"has_marks", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "reserves", b"reserves", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "fingerprint", b"fingerprint", "for_run", b"for_run", "has_marks", b"has_marks", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "reserves", b"reserves", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2367,10 +2379,12 @@ class AddOutput(_message.Message):
     BATCH_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     READ_SEQ_FIELD_NUMBER: _builtins.int
+    DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     batch: _builtins.int
     read_seq: _builtins.int
+    deadline_unix_ms: _builtins.int
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -2384,10 +2398,11 @@ class AddOutput(_message.Message):
         batch: _builtins.int = ...,
         events: _abc.Iterable[Global___OutputEvent] | None = ...,
         read_seq: _builtins.int = ...,
+        deadline_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "epoch", b"epoch", "events", b"events", "number", b"number", "read_seq", b"read_seq", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "deadline_unix_ms", b"deadline_unix_ms", "epoch", b"epoch", "events", b"events", "number", b"number", "read_seq", b"read_seq", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2429,9 +2444,11 @@ class SendMessage(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    FOR_RUN_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     value: _builtins.bytes
     actor: _builtins.str
+    for_run: _builtins.str
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2441,10 +2458,11 @@ class SendMessage(_message.Message):
         key: _builtins.str = ...,
         value: _builtins.bytes = ...,
         actor: _builtins.str = ...,
+        for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "key", b"key", "target", b"target", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "for_run", b"for_run", "key", b"key", "target", b"target", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2504,6 +2522,7 @@ class SetSchedule(_message.Message):
     DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    FOR_RUN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -2512,6 +2531,7 @@ class SetSchedule(_message.Message):
     due_unix_ms: _builtins.int
     actor: _builtins.str
     key: _builtins.str
+    for_run: _builtins.str
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2526,10 +2546,11 @@ class SetSchedule(_message.Message):
         due_unix_ms: _builtins.int = ...,
         actor: _builtins.str = ...,
         key: _builtins.str = ...,
+        for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "cron", b"cron", "due_unix_ms", b"due_unix_ms", "key", b"key", "name", b"name", "target", b"target", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "cron", b"cron", "due_unix_ms", b"due_unix_ms", "for_run", b"for_run", "key", b"key", "name", b"name", "target", b"target", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

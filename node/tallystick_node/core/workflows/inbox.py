@@ -25,6 +25,7 @@ class SendMessage:
     key: str
     value: bytes
     actor: str = ""
+    for_run: str = ""
 
     def check(self) -> None:
         check_agent(self.target)
@@ -83,6 +84,7 @@ def send(tables: Tables, command: SendMessage) -> Applied:
             reason=Reason.INBOX_QUOTA,
             metadata={"limit": str(limits.INBOX_MESSAGES)},
         )
+    checks.find_writer(tables, target.namespace, command.for_run)
     references.check_payloads(tables, target, command.value)
     events = runs.create_agent(tables, target, now, command.actor, command.key)
     message = Message(

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import orjson
 
-from tallystick.errors import Invalid
+from tallystick.errors import Compacted, Invalid
 from tallystick_node.core import checks, limits
 from tallystick_node.core.types import Applied, Target
-from tallystick_node.core.workflows.lineage import ancestors
+from tallystick_node.core.workflows.lineage import ancestors, summed
 from tallystick_node.core.workflows.records import (
+    Mark,
     OutputEvent,
     OutputKind,
     RunRecord,
@@ -34,6 +34,7 @@ class AddOutput:
     """Add events to the output of a running run. `batch` counts these commands in an epoch, and identifies a retry.
 
     `read_seq` is a state that the run has read, plus 1. Retention keeps that state while the run is open.
+    `deadline_unix_ms` begins the time limit of a run that was claimed while the clocks disagreed.
     """
 
     time_unix_ms: int
@@ -43,10 +44,11 @@ class AddOutput:
     batch: int
     events: tuple[OutputEvent, ...]
     read_seq: int = 0
+    deadline_unix_ms: int = 0
 
     def check(self) -> None:
         check_agent(self.target)
-        check_numbers(number=self.number, batch=self.batch)
+        check_numbers(number=self.number, batch=self.batch, deadline_unix_ms=self.deadline_unix_ms)
         checks.check_count("events", len(self.events), limits.OUTPUT_EVENTS)
         for event in self.events:
             check_label("step", event.step)
@@ -58,8 +60,13 @@ class AddOutput:
 
 def add(tables: Tables, command: AddOutput) -> Applied:
     rows, run = tables.workflows, running_run(tables, command.target, command.number, command.epoch)
-    if 0 < command.read_seq <= run.first_seq:
-        rows.save_run(run := run._replace(first_seq=command.read_seq - 1))
+    if 0 <= (read := command.read_seq - 1) < run.first_seq:
+        if not tables.retention.is_readable(checks.find_log(tables, run.target), read):
+            raise Compacted(f"retention has removed the state at seq {read} while run {run.id!r} was reading it")
+        rows.save_run(run := run._replace(first_seq=read))
+        rows.save_mark(run, Mark.OLDEST_READ, [read])
+    if command.deadline_unix_ms and run.timeout_ms and not run.deadline_unix_ms:
+        rows.save_run(run := run._replace(deadline_unix_ms=command.deadline_unix_ms))
     if command.batch <= run.batch:
         return Applied(RunsResult(replayed=True))
     seq, size_bytes, used = run.outputs, run.output_bytes, list[bytes]()
@@ -93,12 +100,7 @@ def _add_usage(rows: WorkflowTables, first: RunRecord, used: list[bytes]) -> Non
                 names.add(name)
                 figures[name] = figures.get(name, 0) + amount
     for run in (first, *ancestors(rows, first)):
-        sums = orjson.loads(run.usage)
-        for name, amount in figures.items():
-            total = sums.get(name, 0) + amount
-            if (name in sums or len(sums) < limits.USAGE_NAMES) and math.isfinite(total):
-                sums[name] = total if abs(total) < limits.RUN_NUMBER_MAX else float(total)
-        rows.save_run(run._replace(usage=orjson.dumps(sums)))
+        rows.save_run(run._replace(usage=summed(run.usage, figures)))
 
 
 def _check_usage(text: bytes) -> None:

@@ -150,6 +150,16 @@ class Mark(enum.IntEnum):
     """The runs that get its usage."""
     DESCENDANT = 19
     """One for each child that has children. A run inherits those of a descendant that is removed."""
+    COUNTED_BY = 20
+    """The descendants whose usage is added to its own when that is read."""
+    COUNTS_FOR = 21
+    """The reverse of that. Only 0 if it has children and counts for no ancestor."""
+    OLDEST_READ = 22
+    """The seq of the oldest state from before its start that it has read."""
+    UPLOADED_AT = 23
+    """The times at which it has last stored chunks."""
+    UPLOADED = 24
+    """The positions of the payloads that it has last created."""
 
 
 class OutputKind(enum.IntEnum):
@@ -348,6 +358,10 @@ class WorkflowTables(Protocol):
         ...
 
     def mark(self, number: int, kind: Mark) -> Sequence[int]: ...
+
+    def marked(self, target: Target, kind: Mark) -> Sequence[int]:
+        """Return the numbers of an agent's runs that have a mark, in ascending order."""
+        ...
 
     def save_mark(self, run: RunRecord, kind: Mark, numbers: Sequence[int]) -> None:
         """Replace a mark of a run, or remove it if there are no numbers."""

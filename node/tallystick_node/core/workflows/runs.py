@@ -102,6 +102,7 @@ class StartRun:
     fingerprint: bytes = b""
     has_marks: bool = False
     reserves: bool = False
+    for_run: str = ""
 
     def check(self) -> None:
         check_agent(self.target)
@@ -315,6 +316,7 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
                 metadata={"run": command.id},
             )
         return Applied(RunsResult((known,), replayed=True))
+    writer = checks.find_writer(tables, target.namespace, command.for_run)
     if command.continues and (continued := _continue(tables, command, fingerprint)) is not None:
         return continued
     inherited = _inherited_cancel(tables, command)
@@ -334,7 +336,8 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     number = rows.next_number()
     parent = rows.run_numbered(command.parent) if command.has_marks else None
     # After a restore, a child that is started again keeps its effect keys. The time gives any other run new ones.
-    origin = f"{number} {now} {command.id}" if parent is None else f"{parent.token}\n{target.agent}\n{command.id}"
+    above = parent or writer
+    origin = f"{number} {now} {command.id}" if above is None else f"{above.token}\n{target.agent}\n{command.id}"
     run = RunRecord(
         number=number,
         namespace=target.namespace,
@@ -527,6 +530,7 @@ def remove_ended(tables: Tables, command: RemoveEndedRuns) -> Applied:
         events += withdraw_questions(tables, run, now)
         for number in (run.number, OF_OUTPUT + run.number):
             refer_to_payloads(tables, run.target, number, now)
+        lineage.hand_back_usage(rows, [run.number])
         rows.remove_run(run)
     for message in rows.taken(command.runs_before_unix_ms, most):
         refer_to_payloads(tables, Target(message.namespace, message.agent), message.number, now)
@@ -542,6 +546,7 @@ def follow(tables: Tables, applied: Applied, now: int) -> Applied:
     rows, events = tables.workflows, list(applied.events)
     for event in applied.events:
         if isinstance(event, DeletedEvent):  # First, since the end of its lease must not recover a deleted run.
+            lineage.hand_back_usage(rows, rows.marked(event.target, Mark.COUNTS_FOR))
             for number in rows.remove_agent(event.target):
                 wake_waiters(tables, event.target.namespace, number, now)
     for event in applied.events:

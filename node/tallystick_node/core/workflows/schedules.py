@@ -36,6 +36,7 @@ class SetSchedule:
     due_unix_ms: int
     actor: str = ""
     key: str = ""
+    for_run: str = ""
 
     def check(self) -> None:
         check_agent(self.target)
@@ -93,6 +94,7 @@ def set_schedule(tables: Tables, command: SetSchedule) -> Applied:
             reason=Reason.RUN_QUOTA,
             metadata={"limit": str(limits.SCHEDULES)},
         )
+    checks.find_writer(tables, target.namespace, command.for_run)
     references.check_payloads(tables, target, command.arguments)
     events = runs.create_agent(tables, target, now, command.actor)
     schedule = _changed(before, command, rows.next_number() if before is None else before.number)

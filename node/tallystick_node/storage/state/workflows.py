@@ -534,6 +534,10 @@ class SqlWorkflowTables:
         rows = self._select("run_waits", "WHERE run = ? AND kind = ? ORDER BY name", number, int(kind))
         return [int(each) for row in rows for each in row[2].split()]
 
+    def marked(self, target: Target, kind: Mark) -> Sequence[int]:
+        which = f"WHERE run IN (SELECT number FROM runs WHERE {_AGENT}) AND kind = ? ORDER BY run"
+        return [row[0] for row in self._select("run_waits", which, *target[:2], int(kind))]
+
     def save_mark(self, run: RunRecord, kind: Mark, numbers: Sequence[int]) -> None:
         if self.mark(run.number, kind):  # Even a deletion of nothing would change the digest of an older entry.
             self._delete("run_waits", "run = ? AND kind = ?", run.number, int(kind))
