@@ -45,7 +45,6 @@ class MadeCall(NamedTuple):
 class Received:
     """A message that a contestant has got. `put_back` leaves it for the next `receive`, and is None once it has."""
 
-    message: object
     put_back: Callable[[], None] | None
     has_had_effect: bool = False
 

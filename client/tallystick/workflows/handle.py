@@ -94,7 +94,7 @@ class RunHandle(Generic[ResultT]):
             own = RunHandle[JSON](execution.store, self._agent, self._id)  # This client may be on another event loop.
             look = functools.partial(own._awaited, execution)
             with execution.children.awaiting(self._agent, self._id):
-                return await execution.waits.recorded("run.result", identity, timeout_s, look)
+                return await execution.waits.recorded("run.result", identity, timeout_s, look, own._ended_unix_ms)
         return await recorded("run.result", identity, lambda _: self._waited(timeout_s))
 
     @must_await
@@ -281,6 +281,10 @@ class RunHandle(Generic[ResultT]):
                     f"a run of workflow {found.run.workflow} is waited for, but no worker takes it: either all are "
                     "busy, or none runs that workflow. Start one with client.worker or `tallystick work`"
                 )
+
+    async def _ended_unix_ms(self) -> int:
+        run = (await self._store.get(self._agent, self._id, is_brief=True)).run
+        return run.ended_unix_ms if STATUSES[run.status].has_ended else 0
 
     async def _awaited(self, execution: Execution, wait: Wait) -> JSON:
         run = await self._store.get_with_others(self._agent, self._id)

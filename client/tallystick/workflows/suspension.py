@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
@@ -89,6 +89,7 @@ class Suspension:
         self._in_steps: dict[Scope, asyncio.Task[Any]] = {}
         self._on_hold: set[Scope] = set()
         """The scopes around the calls at which the run is held."""
+        self._steps_changed: asyncio.Event | None = None
         self._awake_looks = 0
         self._idle_timer: asyncio.TimerHandle | None = None
 
@@ -142,6 +143,8 @@ class Suspension:
     async def hold(self, scope: Scope) -> Suspended:
         """Keep the code around a call from going on, and return what the call raises once the run is suspended."""
         self._on_hold.update(scope.chain)
+        if self._steps_changed:
+            self._steps_changed.set()
         await asyncio.wait([self.over])
         return suspended()
 
@@ -152,11 +155,15 @@ class Suspension:
 
     async def steps_have_ended(self) -> None:
         """Wait for the steps that run beside a held call, so that they aren't repeated."""
-        for _ in range(round(_HOLD_STEPS_S / _PRESSED_S)):
-            was_idle = self._in_steps.keys() <= self._on_hold
-            await asyncio.sleep(_PRESSED_S)
-            if was_idle and self._in_steps.keys() <= self._on_hold:
-                return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_HOLD_STEPS_S):
+                while True:
+                    self._steps_changed = changed = asyncio.Event()
+                    if not self._in_steps.keys() <= self._on_hold:
+                        await changed.wait()
+                    await asyncio.sleep(_PRESSED_S)  # The begin or the result of a step may be on its way.
+                    if not changed.is_set() and self._in_steps.keys() <= self._on_hold:
+                        return
 
     def suspend(self, **waits: Any) -> None:
         """Suspend the run with these fields of the request."""
@@ -230,6 +237,8 @@ class Suspension:
             raise
         finally:
             del self._in_steps[scope]
+            if self._steps_changed:
+                self._steps_changed.set()
 
     @contextmanager
     def reaching_store(self) -> Iterator[None]:

@@ -8,14 +8,15 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, Final, TypeVar, cast
+from functools import partial
+from typing import Any, Final, TypeAlias, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, NotFound
 from tallystick.leases.lease import ClaimedLease
-from tallystick.runs.contestants import Received, record_received
+from tallystick.runs.contestants import Received, record_received, take_turn
 from tallystick.runs.identity import NOTE, call_name
 from tallystick.runs.notes import ASKED, UNSEEN, WAIT
 from tallystick.runs.questions import Question, Questions, check_answer
@@ -31,6 +32,9 @@ from tallystick.workflows.suspension import Suspension, Wait
 from tallystick.workflows.values import Cancelled, RunCancelled, steps_name
 
 T = TypeVar("T")
+
+_Came: TypeAlias = Callable[[], Awaitable[int]] | None
+"""Returns the cluster time of what a wait waits for, or 0 if that hasn't come. It decides races."""
 
 RECEIVE: Final = "agent.receive"
 SLEEP: Final = "agent.sleep"
@@ -82,13 +86,18 @@ class Waits:
         return 0 < (until_unix_ms := wait.until_unix_ms or 0) < unix_ms and until_unix_ms < await self.now_unix_ms()
 
     async def recorded(
-        self, label: str, identity: JSON, timeout_s: float | None, look: Callable[[Wait], Awaitable[JSON]]
+        self,
+        label: str,
+        identity: JSON,
+        timeout_s: float | None,
+        look: Callable[[Wait], Awaitable[JSON]],
+        came: _Came = None,
     ) -> JSON:
         """Return the kept outcome of a wait, or keep that of `look`."""
 
         async def make(call: Call) -> JSON:
             try:
-                outcome = await look(await self._wait_of(call, timeout_s))
+                outcome = await look(await self._wait_of(call, timeout_s, came))
             except RunCancelled:  # A cancel reaches the children too, and their end may be the first news of it.
                 if not self._cancellation.is_delivered and (await self._own_run()).run.cancel:
                     self._cancellation.request()
@@ -125,7 +134,10 @@ class Waits:
         if isinstance(until, datetime):
             unix_ms = unix_ms_of("until", until)
             identity: JSON = {"until": unix_ms, "key": key}
-            await self.recorded(SLEEP, identity, None, lambda wait: self.waiting(replace(wait, until_unix_ms=unix_ms)))
+            came = partial(asyncio.sleep, 0, unix_ms)
+            await self.recorded(
+                SLEEP, identity, None, lambda wait: self.waiting(replace(wait, until_unix_ms=unix_ms)), came
+            )
         else:  # The duration is no part of its identity, so code may compute it from the clock or draw it at random.
             await self.recorded(SLEEP, key, milliseconds("until", until) / 1000, self.waiting)
 
@@ -159,10 +171,8 @@ class Waits:
         if (note := notes.get(UNSEEN, digest_of(name))) is not None:
             notes.withdraw([note])
         if message is not None:
-            try:
-                message = read(message)
-            finally:  # A race also warns about a loser whose message didn't fit.
-                record_received(scope, Received(message, put_back))
+            record_received(scope, Received(put_back))
+            message = read(message)
         return message
 
     async def answer(self, call: Call, question: Question, timeout_s: float | None) -> JSON:
@@ -171,7 +181,7 @@ class Waits:
         # suspended at once instead, and `Agent.run` returns.
         if suspends := call.is_poll and not call.caller.scope.inside and not self._code.may_catch_error():
             timeout_s = None
-        wait = replace(await self._wait_of(call, timeout_s), question=question.id)
+        wait = replace(await self._wait_of(call, timeout_s, partial(self._answered, question)), question=question.id)
         answer = await self._answer(wait, question, timeout_s, suspends=suspends)
         if wait.until_unix_ms and await self.is_late(wait, await self._people.answered_unix_ms(question)):
             raise unanswered(question.id)
@@ -203,18 +213,41 @@ class Waits:
     async def _own_run(self) -> workflow_pb2.RunResponse:
         return await self._store.get(self._stored.agent, self._stored.id, is_brief=True)
 
-    async def _wait_of(self, call: Call, timeout_s: float | None) -> Wait:
+    async def _wait_of(self, call: Call, timeout_s: float | None, came: _Came) -> Wait:
         stored = self._replay.notes.get(WAIT, call.key)
         until_unix_ms = None if stored is None else int(stored.value["until_unix_ms"])
         if until_unix_ms is None and timeout_s is not None:
             until_unix_ms = await self.now_unix_ms() + math.ceil(timeout_s * 1000) if timeout_s > 0 else _OVER
             if until_unix_ms != _OVER:
                 self._replay.add_note(WAIT, call, until_unix_ms=until_unix_ms)
+        if call.contestants and not call.has_lost:
+            await take_turn(call.contestants, call.key, partial(self._over_since, until_unix_ms, came))
         await self._replay.notes.write()
         return Wait(call.name, until_unix_ms, not call.caller.scope.may_suspend)
 
+    async def _over_since(self, until_unix_ms: int | None, came: _Came) -> float:
+        times = (await came() if came else 0), until_unix_ms
+        now_unix_ms = await self.now_unix_ms()
+        past = [each for each in times if each and each <= now_unix_ms]
+        return min(past, default=now_unix_ms if until_unix_ms == _OVER else math.inf)
+
+    async def _answered(self, question: Question) -> int:
+        with suppress(TimeoutError, NotFound):
+            await self._people.wait(question.agent, question.id, 0)
+            return await self._people.answered_unix_ms(question)
+        return 0
+
+    async def _sent(self, *, waits: bool = False) -> int:
+        """Return when the first message of the inbox was sent, or 0. It is 1 if the node does not say when."""
+        store = self._store
+        watch = workflow_pb2.WatchInboxRequest(agent=store.ref(self._stored.agent))
+        async with aclosing(store.follow(lambda stub: stub.WatchInbox, watch, workflow_pb2.WatchInboxResponse)) as news:
+            while not (inbox := await anext(news)).has_message and waits:
+                pass
+        return int(inbox.has_message)
+
     async def _take_message(self, call: Call, timeout_s: float | None) -> JSON:
-        wait = await self._wait_of(call, timeout_s)
+        wait = await self._wait_of(call, timeout_s, self._sent)
         ref, store = self._store.ref(self._stored.agent), self._store
         request = workflow_pb2.TakeMessageRequest(
             agent=ref,
@@ -223,16 +256,6 @@ class Waits:
             actor=store.actor,
             until_unix_ms=wait.until_unix_ms or 0,
         )
-
-        async def has_message() -> bool:
-            watch = workflow_pb2.WatchInboxRequest(agent=ref)
-            async with aclosing(
-                store.follow(lambda stub: stub.WatchInbox, watch, workflow_pb2.WatchInboxResponse)
-            ) as news:
-                while not (await anext(news)).has_message:
-                    pass
-            return True
-
         is_over = wait.until_unix_ms == _OVER
         while True:
             taken = await self._lease.send(request, lambda: store.write(lambda stub: stub.TakeMessage, request))
@@ -242,7 +265,7 @@ class Waits:
             if is_over or taken.is_late:
                 return await self._replay.keep(call, None)
             # The timer may be faster than the news of a message that came in time, so one more look follows it.
-            is_over = not await self.waiting(replace(wait, wants_message=True), has_message)
+            is_over = not await self.waiting(replace(wait, wants_message=True), partial(self._sent, waits=True))
 
 
 def unanswered(question_id: str) -> TimeoutError:

@@ -29,6 +29,7 @@ from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import UNDER_TEST, Blocking, Execution, current_execution
 from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.hold import BEFORE_RESULTS
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import RunStatus
@@ -359,7 +360,7 @@ class _RunHere(RunHandle[JSON]):
         if run.status != workflow_pb2.RUN_STATUS_WAITING:
             return False
         if any(map(is_hold, run.questions)):
-            detail = (await self._store.info(run, 0, is_paused=False)).detail
+            detail = (await self._store.info(run, 0, is_paused=False)).detail.partition(BEFORE_RESULTS)[0]
             raise Conflict(
                 f"run {run.id!r} cannot continue: {detail}", reason=Reason.RUN_CONFLICT, metadata={"run": run.id}
             )
