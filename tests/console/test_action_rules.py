@@ -12,7 +12,7 @@ from anyio.from_thread import start_blocking_portal
 
 from tallystick import Conflict, Invalid, SeqRange, StaleOwner, Undecided, ops
 from tallystick._model.digests import digest_of
-from tallystick._model.listings import PAUSES
+from tallystick._model.names import PAUSES
 from tallystick.json_text import from_text, to_text
 from tallystick.testing import LocalCluster
 from tallystick_node.console import limits

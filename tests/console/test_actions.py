@@ -15,7 +15,7 @@ from playwright.sync_api import expect
 import tallystick
 from tallystick import StepStatus
 from tallystick._model.digests import digest_of
-from tallystick._model.listings import PAUSES
+from tallystick._model.names import PAUSES
 from tallystick.testing import LocalCluster
 from tallystick_node.console import paths
 from tests.console.demo_data import REPLY_SCHEMA

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from tallystick._model.digests import digest_of
-from tallystick._model.listings import QUESTIONS
+from tallystick._model.names import QUESTIONS
 from tallystick_node.core import limits
 from tallystick_node.core.agent_deletions import DeleteAgents, NamedDeletion
 from tallystick_node.core.erasures import EraseAgent

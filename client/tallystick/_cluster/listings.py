@@ -8,8 +8,9 @@ from typing import Final
 
 from tallystick._model import convert
 from tallystick._model.json import check_text
-from tallystick._model.listings import PAUSES, QUESTIONS, AgentInfo, LeaseInfo
+from tallystick._model.listings import AgentInfo, LeaseInfo
 from tallystick._model.log import Consistency, Revision
+from tallystick._model.names import PAUSES, QUESTIONS
 from tallystick._rpc.calls import Calls
 from tallystick._shared.paged_read import PagedRead
 from tallystick.errors import Reason, Unavailable

@@ -5,7 +5,6 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final
 
 from tallystick._model.brief import brief_fields
 from tallystick._model.json import JSON, to_time
@@ -20,13 +19,6 @@ class LeaseChange(enum.StrEnum):
     """By its holder, by another client, or with the deletion of its agent."""
     EXPIRED = "expired"
     """It was not renewed in time."""
-
-
-PAUSES: Final = "tallystick.pauses/"
-"""Prefix of the names whose leases ask for pauses and grant them."""
-
-QUESTIONS: Final = "tallystick.questions/"
-"""Prefix of the agents that hold questions to people. They are in no listing and no team."""
 
 
 @dataclass(frozen=True, slots=True)

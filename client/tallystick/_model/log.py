@@ -17,12 +17,10 @@ from tallystick._model.consistency import Consistency as Consistency
 from tallystick._model.conversion import encode_object
 from tallystick._model.fields import Fields
 from tallystick._model.json import JSON, decode, to_time
+from tallystick._model.names import MAIN as MAIN
 from tallystick._model.pickled import reads_older_pickles
 from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2
-
-MAIN: Final = "main"
-"""The branch that every agent starts with."""
 
 STATE: Final = "state"
 """The kind of mutations that only change the state. Others are events; of these, a completed step may change it too."""

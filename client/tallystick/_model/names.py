@@ -17,6 +17,15 @@ from tallystick.errors import Invalid, Reason
 NAME_CHARS: Final = 200
 """The longest name that nodes accept."""
 
+MAIN: Final = "main"
+"""The branch that every agent starts with."""
+
+PAUSES: Final = "tallystick.pauses/"
+"""Prefix of the names whose leases ask for pauses and grant them."""
+
+QUESTIONS: Final = "tallystick.questions/"
+"""Prefix of the agents that hold questions to people. They are in no listing and no team."""
+
 _ESCAPED: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 _ESCAPES: Final = re.compile(r"(?:@[0-9A-F]{2})+")
 # No escape begins like these two marks, so different texts keep different names.

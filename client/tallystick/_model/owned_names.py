@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import check_text
-from tallystick._model.listings import PAUSES, QUESTIONS
-from tallystick._model.log import MAIN
+from tallystick._model.names import MAIN, PAUSES, QUESTIONS
 from tallystick._model.question_names import questions_prefix
 from tallystick.v1 import common_pb2
 

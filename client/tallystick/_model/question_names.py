@@ -8,7 +8,7 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._model.listings import QUESTIONS
+from tallystick._model.names import QUESTIONS
 
 ANSWERED_SEQ: Final = 2
 """The log of a question has the question, and then the answer."""

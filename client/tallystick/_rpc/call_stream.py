@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import grpc
 
-from tallystick._model.listings import QUESTIONS
+from tallystick._model.names import QUESTIONS
 from tallystick._rpc import call_limits as limits
 from tallystick._rpc.frames import FrameConnection, open_frames, open_socket_frames
 from tallystick._rpc.token import Token

@@ -30,7 +30,7 @@ from tallystick._model.json import (
     pointer,
     to_time,
 )
-from tallystick._model.listings import QUESTIONS, BranchInfo, LeaseInfo
+from tallystick._model.listings import BranchInfo, LeaseInfo
 from tallystick._model.log import (
     MAIN,
     Appended,
@@ -43,6 +43,7 @@ from tallystick._model.log import (
     Snapshot,
     StateDigest,
 )
+from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owner_of
 from tallystick._rpc.call_limits import REFERENCES_KEPT
 from tallystick._shared.calls import ClientCalls

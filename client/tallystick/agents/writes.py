@@ -13,11 +13,11 @@ from typing import TypeVar
 from tallystick._model import convert
 from tallystick._model.conversion import encode_object
 from tallystick._model.json import JSONLike, ObjectLike, check_text, key_text
-from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import (
     Appended,
     Mutation,
 )
+from tallystick._model.names import QUESTIONS
 from tallystick._rpc.calls import AnswerT, Method
 from tallystick._rpc.for_run import for_run
 from tallystick._rpc.repeating import if_undecided

@@ -10,8 +10,8 @@ from dataclasses import replace
 
 from tallystick._model import causality as convert
 from tallystick._model.causality import ChangeKind, Changes, Comparison, LogPoint, Observed
-from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency
+from tallystick._model.names import QUESTIONS
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.retry import Retry
 from tallystick._rpc.watch import read_watch

@@ -25,8 +25,8 @@ from tallystick._model.conversion import encode_object
 from tallystick._model.digests import digest_of
 from tallystick._model.events import MutationEvent
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
-from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency, Operation, Revision
+from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
 from tallystick._model.shaped import text_with_shape, with_stored_shape, without_shape
 from tallystick._rpc.repeating import if_undecided

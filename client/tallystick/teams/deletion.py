@@ -7,8 +7,8 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from tallystick._cluster.listings import list_agents
-from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency
+from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owner_of, prefix_of_questions
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._shared.calls import ClientCalls

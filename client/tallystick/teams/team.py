@@ -17,7 +17,6 @@ from tallystick._model.conversion import encode_object
 from tallystick._model.cursor import Cursor
 from tallystick._model.events import ForkedEvent
 from tallystick._model.json import ObjectLike, check_text
-from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import (
     MAIN,
     Consistency,
@@ -28,6 +27,7 @@ from tallystick._model.log import (
     Revision,
     SeqRange,
 )
+from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owner_of
 from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.calls import ClientCalls

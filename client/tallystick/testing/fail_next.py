@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import grpc
 
-from tallystick._model.listings import PAUSES
+from tallystick._model.names import PAUSES
 from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.retry import Failure
 from tallystick._shared.calls import calls_of

@@ -13,8 +13,8 @@ from typing import Any, Final, NoReturn, TypeAlias, overload
 from tallystick._blocking.portal import unwrapped
 from tallystick._client import Client
 from tallystick._model import convert
-from tallystick._model.listings import PAUSES
 from tallystick._model.log import Mutation
+from tallystick._model.names import PAUSES
 from tallystick._rpc.calls import AnswerT, Method, RequestT
 from tallystick._rpc.retry import Failure, Retry
 from tallystick._shared.calls import ClientCalls

@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Final
 
 from tallystick._model.digests import DIGEST_CHARS, digest_of
-from tallystick._model.listings import PAUSES, QUESTIONS
+from tallystick._model.names import PAUSES, QUESTIONS
 from tallystick._model.question_names import questions_prefix
 from tallystick_node.access.permissions import Scope
 from tallystick_node.core.types import MAIN

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from tallystick._model.fields import Fields
-from tallystick._model.listings import QUESTIONS
+from tallystick._model.names import QUESTIONS
 from tallystick.errors import Invalid, Reason, Refused, TallystickError
 from tallystick.v1 import common_pb2, state_pb2, state_pb2_grpc
 from tallystick_node.api import calls, event_versions, messages, watch_events

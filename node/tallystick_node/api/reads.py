@@ -9,9 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tallystick._model.overview import Activity
 from tallystick._rpc.selection import CheckpointFilter, Selection
 from tallystick.errors import Compacted, Invalid, NotFound, Overloaded, Reason, TallystickError, Unavailable
 from tallystick.v1 import common_pb2, reads_pb2, reads_pb2_grpc, step_pb2
@@ -24,7 +23,6 @@ from tallystick_node.core.checks import check_name, check_target
 from tallystick_node.core.leases import LeaseChange
 from tallystick_node.core.steps import StepRecord, StepStatus
 from tallystick_node.core.types import Target
-from tallystick_node.services.overviews import Listing, Overview, Overviews
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog, page_items
 from tallystick_node.services.visible import Rights, VisibleLogs, visible_page
 from tallystick_node.storage import limits as storage_limits
@@ -35,6 +33,9 @@ from tallystick_node.storage.state.queries import At, AtCheckpoint, AtSeq, AtTim
 from tallystick_node.storage.state.replays import StateReader, Wanted
 from tallystick_node.storage.state.timelines import Span, Timeline
 
+if TYPE_CHECKING:
+    from tallystick_node.services.overviews import Overviews
+
 _ATTEMPTS: Final = 2
 """A state that was removed before it could be rebuilt is looked up again."""
 _LOOKUP_COST: Final = 2048
@@ -44,8 +45,6 @@ _PATH_BYTES: Final = 8
 """Size of a part in a response, in addition to its content."""
 _COPIED_PER_COST: Final = 8
 """Bytes that are serialized in the time in which one is replayed."""
-_ACTIVITIES: Final = {reads_pb2.Activity.Value(f"ACTIVITY_{each.name}"): each for each in Activity}
-_NUMBERS: Final = {each: number for number, each in _ACTIVITIES.items()}
 
 
 class ReadServicer(calls.StoreServicer, reads_pb2_grpc.ReadServiceServicer):
@@ -56,7 +55,7 @@ class ReadServicer(calls.StoreServicer, reads_pb2_grpc.ReadServiceServicer):
     def __init__(self, log: ReplicatedLog, reads: StateQueries, headers: Headers) -> None:
         super().__init__(log, reads, headers)
         self._visible = VisibleLogs(reads)
-        self._overviews = Overviews(log, reads)
+        self._overviews: Overviews | None = None
 
     def together(self) -> dict[str, calls.Together]:
         return {"/tallystick.v1.ReadService/ReadStates": calls.Together(self.read_key, self.read_together)}
@@ -129,10 +128,16 @@ class ReadServicer(calls.StoreServicer, reads_pb2_grpc.ReadServiceServicer):
     async def GetOverview(
         self, request: reads_pb2.GetOverviewRequest, context: Context
     ) -> reads_pb2.GetOverviewResponse:
-        listing = _listing(request)
+        # These modules load much of the client's data model, which would make each start of a node slower.
+        from tallystick_node.api.overviews import overview_response, requested_listing
+        from tallystick_node.services.overviews import Overviews
+
+        if self._overviews is None:
+            self._overviews = Overviews(self._log, self._reads)
+        listing = requested_listing(request)
         await self._log.ready(read_options(request.options, context))
         overview = await self._overviews.read(listing, partial(calls.permissions, context))
-        return _overview_response(overview, self._headers.make())
+        return overview_response(overview, self._headers.make())
 
     @calls.unary
     async def GetTimeline(
@@ -313,36 +318,6 @@ def _at(point: reads_pb2.ReadPoint) -> At:
             return AtTime(point.time_unix_ms)
         case _:
             return Head()
-
-
-def _listing(request: reads_pb2.GetOverviewRequest) -> Listing:
-    """Return the agents that a request asks for. Raises `Invalid` for an unknown activity."""
-    if request.activity and request.activity not in _ACTIVITIES:
-        raise Invalid(f"this node knows no activity {request.activity}", metadata={"field": "activity"})
-    return Listing(request.namespace, request.prefix, request.after, request.limit, _ACTIVITIES.get(request.activity))
-
-
-def _overview_response(overview: Overview, header: common_pb2.ResponseHeader) -> reads_pb2.GetOverviewResponse:
-    response = reads_pb2.GetOverviewResponse(
-        header=header,
-        next_after=overview.next_after,
-        revision=messages.revision(overview.position),
-        is_complete=overview.is_complete,
-    )
-    for activity, agents in overview.counts.items():
-        response.counts.add(activity=_NUMBERS[activity], agents=agents)
-    for agent in overview.agents:
-        response.agents.add(
-            name=agent.name,
-            activity=_NUMBERS[agent.activity],
-            seq=agent.seq,
-            time_unix_ms=agent.time_unix_ms,
-            holder=agent.holder,
-            questions=agent.questions,
-            stop_reason=f"STOP_REASON_{agent.stop_reason.name}" if agent.stop_reason else None,
-            error=agent.error,
-        )
-    return response
 
 
 def _timeline_response(timeline: Timeline, header: common_pb2.ResponseHeader) -> reads_pb2.GetTimelineResponse:

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from tallystick._model.listings import QUESTIONS
+from tallystick._model.names import QUESTIONS
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, leases, limits, transactions
 from tallystick_node.core.idempotency import Receipt, add_receipt, find_receipt, receipt_name

@@ -16,7 +16,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 import orjson
 
@@ -38,7 +38,6 @@ from tallystick_node.storage.encryption.folder import (
     plain_leftovers,
 )
 from tallystick_node.storage.encryption.keyring import Keyring, StoredKeyring
-from tallystick_node.storage.encryption.node_keys import NodeKeys
 from tallystick_node.storage.errors import (
     DatabaseDamagedError,
     DiskFailedError,
@@ -54,6 +53,9 @@ from tallystick_node.storage.replaced_folder import move_replaced_data, replaced
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.install import STATE_NAME, discard, finish_interrupted_install, move_damaged_state
 from tallystick_node.versions import Since
+
+if TYPE_CHECKING:
+    from tallystick_node.storage.encryption.node_keys import NodeKeys
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future
 from datetime import UTC, datetime
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tallystick.v1.maintenance_pb2 import CompactFilesResponse
 from tallystick_node.config.parsers import split_address
@@ -27,7 +27,9 @@ from tallystick_node.runtime.member_data import Replaced
 from tallystick_node.runtime.node import Node, open_node
 from tallystick_node.runtime.real_host import RealHost
 from tallystick_node.storage.encryption.databases import encrypted_databases
-from tallystick_node.storage.encryption.node_keys import MasterKeys, NodeKeys
+
+if TYPE_CHECKING:
+    from tallystick_node.storage.encryption.node_keys import MasterKeys, NodeKeys
 
 log = logging.getLogger(__name__)
 
@@ -107,6 +109,8 @@ async def _open_keys(
     Raises:
         StoppedWaitingError: `stopping` was set first.
     """
+    from tallystick_node.storage.encryption.node_keys import NodeKeys  # Only encrypted nodes load the key services.
+
     result: Future[NodeKeys] = Future()
     result.set_running_or_notify_cancel()
     now = datetime.fromtimestamp(host.unix_ms() / 1000, UTC)

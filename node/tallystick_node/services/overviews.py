@@ -16,7 +16,7 @@ from functools import partial
 from itertools import filterfalse, islice
 from typing import Final, NamedTuple
 
-from tallystick._model.listings import PAUSES, QUESTIONS
+from tallystick._model.names import PAUSES, QUESTIONS
 from tallystick._model.overview import Activity, AgentSummary, StopReason
 from tallystick._model.question_names import questions_prefix
 from tallystick._model.step_names import ERROR_CHARS, is_bookkeeping, is_error, run_step_of

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import TypeAlias, TypeVar
 
-from tallystick._model.listings import QUESTIONS
+from tallystick._model.names import QUESTIONS
 from tallystick._model.question_names import questions_prefix
 from tallystick.errors import NotFound
 from tallystick_node.access.limits import ASKERS_IN_MEMORY, FILTERS_IN_MEMORY, RANGES_AT_ONCE

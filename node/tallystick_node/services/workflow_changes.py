@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, TypeAlias
 
-from tallystick._model.listings import PAUSES
+from tallystick._model.names import PAUSES
 from tallystick.errors import Reason, TallystickError, Unavailable
 from tallystick_node.core.leases import LeaseEvent
 from tallystick_node.core.state_machine import Event

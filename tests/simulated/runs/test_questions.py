@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 import tallystick
 from tallystick import Agent, AlreadyExists, Client, Conflict, Invalid, NotFound, Question, Reason, Revision, ops
-from tallystick._model.listings import QUESTIONS
+from tallystick._model.names import QUESTIONS
 from tallystick.runs import questions
 from tallystick.runs.questions import QUESTION_BYTES
 from tallystick.testing import SimCluster

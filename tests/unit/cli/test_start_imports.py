@@ -14,6 +14,9 @@ from tallystick_node.cli import main
 
 LATER: Final = "jsonschema_rs rich prometheus_client websockets"
 """With the first schema, the first table that is drawn, the HTTP port."""
+NOT_IN_A_FOLDER: Final = (
+    "tallystick._model.log tallystick_node.storage.encryption.node_keys tallystick_node.contexts.worker.main"
+)
 
 
 def _loaded(code: str, names: str) -> set[str]:
@@ -31,7 +34,10 @@ def _loaded(code: str, names: str) -> set[str]:
         ("import tallystick_node.contexts.worker.__main__", f"{LATER} grpc click"),
         ("import tallystick_node.cli.status, tallystick_node.cli.agent", "pysyncobj pycrdt sqlite3 uvloop"),
         ("import tallystick_node.cli", f"{LATER} grpc asyncio pysyncobj pycrdt sqlite3 uvloop"),
-        ("import tallystick_node.folder.process", f"{LATER} click pycrdt tallystick_node.folder.keys"),
+        (
+            "import tallystick_node.folder.process",
+            f"{LATER} click pycrdt tallystick_node.folder.keys {NOT_IN_A_FOLDER}",
+        ),
         ("from tallystick import connect, sync; sync.connect", "asyncio grpc google.protobuf"),
         ("import tallystick; tallystick.sync.connect('node-1:7420').agent('a')", "pycrdt cryptography"),
     ],

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from tallystick._model.listings import QUESTIONS
+from tallystick._model.names import QUESTIONS
 from tallystick._model.question_names import questions_prefix
 from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2, team_pb2

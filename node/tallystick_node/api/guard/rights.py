@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from tallystick._model.listings import QUESTIONS
+from tallystick._model.names import QUESTIONS
 from tallystick.errors import Denied
 from tallystick.v1 import state_pb2
 from tallystick_node.access.guard import Principal, Requirement

@@ -12,6 +12,11 @@ from google.protobuf.wrappers_pb2 import BytesValue
 from tallystick_node.contexts.worker.limits import FRAME_BYTES
 from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys, WrappedKey
 
+DISK_FAILED: Final = 74
+"""Exit code after an error of the disk or the system (EX_IOERR)."""
+READY_ID: Final = 0
+"""Id of the first response, sent without a request: the worker is ready, or cannot start."""
+
 _LENGTH: Final = struct.Struct(">I")
 _COMPACT_BYTES: Final = 256 * 1024
 

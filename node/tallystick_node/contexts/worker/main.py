@@ -26,7 +26,7 @@ from typing import Final, Protocol
 from tallystick.errors import Reason
 from tallystick.v1.state_pb2 import Error
 from tallystick.worker.v1.worker_pb2 import Done, Request, Response
-from tallystick_node.contexts.worker.frames import Frames, FrameTooLargeError, encode, read_keys
+from tallystick_node.contexts.worker.frames import DISK_FAILED, READY_ID, Frames, FrameTooLargeError, encode, read_keys
 from tallystick_node.contexts.worker.limits import BATCH_BYTES, BATCH_REQUESTS, STACK_BYTES
 from tallystick_node.host.system import ParentExitedError, exit_with_parent, harden_process, raise_oom_score
 from tallystick_node.storage.encryption.data_keys import DataKeys
@@ -113,10 +113,6 @@ def _encode(response: Response) -> bytes:
 
 
 LOCK_NAME: Final = "LOCK"
-DISK_FAILED: Final = 74
-"""Exit code after an error of the disk or the system (EX_IOERR)."""
-READY_ID: Final = 0
-"""Id of the first response, sent without a request: the worker is ready, or cannot start."""
 
 _NICENESS: Final = 5
 

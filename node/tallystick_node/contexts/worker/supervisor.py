@@ -26,9 +26,8 @@ from tallystick.errors import Reason, Unavailable, error_for
 from tallystick.worker.v1.worker_pb2 import Request, Response
 from tallystick_node.contexts.interfaces import OnEarly, WorkerStatus
 from tallystick_node.contexts.worker.crash_tracker import CrashCause, CrashTracker, Kind
-from tallystick_node.contexts.worker.frames import keys_message
+from tallystick_node.contexts.worker.frames import DISK_FAILED, READY_ID, keys_message
 from tallystick_node.contexts.worker.limits import BACKOFF_S, SILENT_S, STABLE_S, START_S, STOP_S
-from tallystick_node.contexts.worker.main import DISK_FAILED, READY_ID
 from tallystick_node.contexts.worker.request_queue import RequestQueue
 from tallystick_node.contexts.worker.update_quarantine import UpdateQuarantine
 from tallystick_node.contexts.worker.worker_process import MakeRunning, WorkerProcess, WorkerSubprocess

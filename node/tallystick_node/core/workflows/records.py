@@ -6,7 +6,7 @@ import enum
 from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol
 
-from tallystick._model.listings import PAUSES, QUESTIONS
+from tallystick._model.names import PAUSES, QUESTIONS
 from tallystick.errors import Invalid, Reason
 from tallystick_node.core import checks, limits
 from tallystick_node.core.hashing import hash_parts, pack_u64

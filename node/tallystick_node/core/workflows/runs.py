@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
-from tallystick._model.listings import QUESTIONS
+from tallystick._model.names import QUESTIONS
 from tallystick._model.question_names import ANSWERED_SEQ, questions_prefix
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason, StaleOwner
 from tallystick_node.core import checks, leases, limits

@@ -13,7 +13,7 @@ import pytest
 
 from tallystick import Invalid, Reason
 from tallystick._model.digests import digest_of
-from tallystick._model.listings import QUESTIONS
+from tallystick._model.names import QUESTIONS
 from tallystick_node.core import limits, payloads
 from tallystick_node.core.agent_deletions import DeleteAgents
 from tallystick_node.core.erasures import EraseAgent
