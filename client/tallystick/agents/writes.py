@@ -74,7 +74,7 @@ async def append(
     expected_seq: int | None,
     idempotency_key: str | None,
     timeout_s: float | None,
-    expected_hash: bytes | None = None,
+    expected_hash: bytes = b"",
 ) -> Appended:
     """Append mutations, with a checkpoint after them if that has a name. See `Agent.append_many`."""
     calls, log = writer.calls, (writer.name, writer.branch)

@@ -49,7 +49,8 @@ class ConditionalWriter:
         if if_match is not None and tag is None:
             text = f'If-Match must be one ETag, such as "17", or one {STATE_TAG}'
             raise Invalid(text, metadata={"field": "If-Match"})
-        self._seq, self._hash = (int(tag["seq"]), bytes.fromhex(tag["hash"] or "")) if tag else (None, b"")
+        self._seq = int(tag["seq"]) if tag else None
+        self._hash = bytes.fromhex(tag["hash"] or "") if tag else b""
         log, calls = client.agent(agent, branch=branch), calls_of(client)
         ref = common_pb2.AgentRef(namespace=log.namespace, agent=agent, branch="" if branch == MAIN else branch)
         self._writer = writes.Writer(calls, ref, log.name, log.branch, WriteEpoch(), calls.actor)
@@ -77,5 +78,5 @@ class ConditionalWriter:
                 raise Conflict("the tag belongs to a log that doesn't exist any more", metadata=metadata) from None
             if not head.can_expect_hash:
                 text = f"a {STATE_TAG} works only once all nodes are upgraded to the version of this server"
-                raise Unavailable(text, reason=Reason.BEHIND, advice="Send the ETag until then.")
+                raise Unavailable(text, reason=Reason.BEHIND)
         return self._hash

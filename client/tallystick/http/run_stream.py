@@ -15,6 +15,7 @@ from starlette.requests import Request
 
 from tallystick._model import json_records
 from tallystick._model.json_records import Record
+from tallystick._model.owned_names import prefix_of_questions
 from tallystick._model.question_names import is_hold
 from tallystick._rpc.cancellation import cancel_all
 from tallystick.http.answers import encoded
@@ -22,7 +23,6 @@ from tallystick.http.auth import auth_of
 from tallystick.http.event_stream import END, Put, frame
 from tallystick.http.need import Reads
 from tallystick.http.store import Store
-from tallystick.runs.questions import prefix_of_questions
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.values import STATUSES, RunStatus, steps_name
 
