@@ -2178,18 +2178,19 @@ class SyncAgent:
         """In a run, let coroutines race, and return the name and the result of the first one that ends.
 
         The winner is stored, so every replay has the same one. The others are cancelled, and the call returns once
-        they have cleaned up. If the winner ends with an error, that error is raised. The blocking client refuses this
-        call, because a thread can't be cancelled.
+        they have cleaned up. If the winner ends with an error, that error is raised. The blocking client takes only
+        waits, which you pass uncalled: `agent.receive` or `functools.partial(agent.sleep, 3600)`.
 
         Example:
-            name, value = agent.first(reply=agent.receive(), reminder=agent.sleep(3600))
+            name, value = agent.first(reply=reply, reminder=reminder)
 
         Args:
             key: Distinguishes this race from races with the same names in parallel tasks.
-            coroutines: Calls of steps, waits, or other `async def` functions, which you haven't awaited.
+            coroutines: Calls of steps, waits, or other `async def` functions, which you haven't awaited, such as
+                `agent.receive()` in the async client.
 
         Raises:
-            Invalid: The call is not made in an async run, or an argument is no coroutine.
+            Invalid: The call is not made in a run, or an argument can't take part in a race.
         """
         return sync_first(self, self._portal, self._inner, key, **coroutines)
 

@@ -1292,7 +1292,10 @@ class WatchInboxResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     HAS_MESSAGE_FIELD_NUMBER: _builtins.int
+    SENT_UNIX_MS_FIELD_NUMBER: _builtins.int
     has_message: _builtins.bool
+    sent_unix_ms: _builtins.int
+    """when the first message was sent"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(
@@ -1300,10 +1303,11 @@ class WatchInboxResponse(_message.Message):
         *,
         header: _common_pb2.ResponseHeader | None = ...,
         has_message: _builtins.bool = ...,
+        sent_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_message", b"has_message", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_message", b"has_message", "header", b"header", "sent_unix_ms", b"sent_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

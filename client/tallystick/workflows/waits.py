@@ -244,7 +244,7 @@ class Waits:
         async with aclosing(store.follow(lambda stub: stub.WatchInbox, watch, workflow_pb2.WatchInboxResponse)) as news:
             while not (inbox := await anext(news)).has_message and waits:
                 pass
-        return int(inbox.has_message)
+        return inbox.sent_unix_ms or int(inbox.has_message)
 
     async def _take_message(self, call: Call, timeout_s: float | None) -> JSON:
         wait = await self._wait_of(call, timeout_s, self._sent)

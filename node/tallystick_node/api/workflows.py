@@ -359,7 +359,9 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
     async def WatchInbox(self, request: pb.WatchInboxRequest, context: Context) -> AsyncIterator[pb.WatchInboxResponse]:
         target = _target(request.agent)
         async for is_true in self._until(target, lambda: self._rows.first_message(target) is not None, context):
-            yield pb.WatchInboxResponse(header=self._headers.make(), has_message=is_true)
+            message = self._read(lambda: self._rows.first_message(target)) if is_true else None
+            sent_unix_ms = message.sent_unix_ms if message else 0
+            yield pb.WatchInboxResponse(header=self._headers.make(), has_message=is_true, sent_unix_ms=sent_unix_ms)
 
     @calls.streaming
     async def WatchPause(self, request: pb.WatchPauseRequest, context: Context) -> AsyncIterator[pb.WatchPauseResponse]:

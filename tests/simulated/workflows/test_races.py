@@ -427,3 +427,64 @@ async def test_a_loser_gives_its_message_back_unless_it_has_begun_an_effect(clus
     assert await replayed(client, program) == [None if has_effect else "hello", None]
     assert ("after it had received a message" in caplog.text) == has_effect
     caplog.clear()
+
+
+@tallystick.workflow
+async def child(agent):
+    return "done"
+
+
+@pytest.mark.slow(keep=1)
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("winner", ["answer", "message", "result", "timer"])
+@simulated()
+async def test_stored_times_decide_between_waits_that_ended_without_a_worker(cluster, client, winner, is_nested):
+    async def program(agent):
+        other = await agent.client.agent("b").start(child)
+        waits = {"answer": agent.ask("Fine?"), "message": agent.receive(), "result": other.result()}
+        name, value = await agent.first(
+            timer=agent.sleep(8), **({"inner": agent.first(**waits)} if is_nested else waits)
+        )
+        return [value[0] if name == "inner" else name, await agent.receive(timeout_s=0)]
+
+    async def finish_child():
+        async with client.worker(child):
+            await asyncio.sleep(0.5)
+
+    async with client.worker(racing):
+        run = await started(client, program)
+        await has_status(run, "waiting")
+    (question,) = [each async for each in client.questions()]
+    events = {
+        "answer": lambda: client.answer(question.id, value=True),
+        "message": lambda: client.agent("a").send("hello"),
+        "result": finish_child,
+        "timer": lambda: asyncio.sleep(8),
+    }
+    for event in (events.pop(winner), *events.values()):
+        await event()
+        await asyncio.sleep(0.1)
+    async with client.worker(racing):
+        assert await result_of(run) == [winner, None if winner == "message" else "hello"]
+
+
+@pytest.mark.slow
+@simulated()
+async def test_a_late_worker_collects_just_the_messages_that_came_before_the_timer(cluster, client):
+    async def program(agent):
+        async def collect():
+            while True:
+                items.append(await agent.receive())
+
+        items = []
+        await agent.first(collect=collect(), deadline=agent.sleep(8))
+        return [items, await agent.receive()]
+
+    async with client.worker(racing):
+        run = await started(client, program)
+        await has_status(run, "waiting")
+    for message, pause_s in enumerate([0, 0, 8, 0]):
+        await client.agent("a").send(message)
+        await asyncio.sleep(pause_s)
+    async with client.worker(racing):
+        assert await result_of(run) == [[0, 1, 2], 3]
