@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
+from concurrent.futures import Executor, Future
 from typing import Any, Final, cast
 from weakref import WeakSet
 
@@ -45,7 +45,7 @@ def hook(loop: asyncio.AbstractEventLoop) -> None:
 class _Job:
     """One call of `run_in_executor`. A cancel ends asyncio's future at once, but `work` ends with the function."""
 
-    def __init__(self, executor: Any) -> None:
+    def __init__(self, executor: Executor) -> None:
         self.work: Future[Any] = Future()
         self._executor = executor
 
@@ -80,6 +80,9 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
 
     def throw(self, *error: Any) -> Any:
         return self._resume(self.__wrapped__.throw, *error)
+
+    def close(self) -> None:
+        self.__wrapped__.close()
 
     def _resume(self, method: Callable[..., Any], *args: Any) -> Any:
         try:
