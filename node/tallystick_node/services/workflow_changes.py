@@ -6,6 +6,8 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import islice
 from typing import Final, TypeAlias
 
 from tallystick._model.names import PAUSES
@@ -16,6 +18,7 @@ from tallystick_node.core.workflows.records import Work, WorkflowEvent
 from tallystick_node.core.workflows.runs import PassOnChanges, RunsResult
 from tallystick_node.host import periodic
 from tallystick_node.services.replicated_log import ReplicatedLog
+from tallystick_node.storage.errors import StorageError
 from tallystick_node.storage.state.workflows import SqlWorkflowTables
 
 log = logging.getLogger(__name__)
@@ -25,6 +28,11 @@ PROGRESS_S: Final = 5.0
 
 _WOKEN_AT_ONCE: Final = 100
 """Streams that wake in one pass of the event loop, so that thousands of them don't delay heartbeats."""
+_WORKERS_TOLD_FIRST: Final = 4
+_TELL_MORE_S: Final = 0.02
+"""While a run stays queued, twice as many workers learn of it after each such pause."""
+_TELL_ALL_S: Final = 0.5
+"""All workers learn of a change within this time, since those of a folder watch each other's processes."""
 _SUBMIT_TIMEOUT_S: Final = 5.0
 _PASS_ON_AGAIN_S: Final = 0.5
 _EXPIRED: Final = "its lease has expired, so the worker was killed, frozen or cut off"
@@ -41,6 +49,7 @@ class WorkflowChanges:
         self._tables = tables
         self._waiting: dict[Subject, dict[asyncio.Future[None], None]] = {}
         self._is_closed = False
+        self._telling_more, self._telling_all = set[Subject](), set[Subject]()
         self._to_wake = deque[asyncio.Future[None]]()
         self._contact_check: asyncio.TimerHandle | None = None
         self.is_cut_off: Callable[[], bool] = lambda: False
@@ -69,11 +78,12 @@ class WorkflowChanges:
         if changed is None or not events:  # Without events, a snapshot has replaced the state.
             self._wake(list(self._waiting))
         else:
-            for (namespace, agent, _), workflows in changed.items():
-                workers = [
-                    (namespace, agent[:end], each) for each in sorted(workflows) for end in range(len(agent) + 1)
-                ]
-                self._wake([(namespace, agent), *workers])
+            for (namespace, agent, _), news in changed.items():
+                self._wake([(namespace, agent)])
+                for workflow, is_for_all in sorted(news):
+                    for end in range(len(agent) + 1):
+                        if waiting := self._waiting.get(workers := (namespace, agent[:end], workflow)):
+                            self._tell(workers, len(waiting) if is_for_all else _WORKERS_TOLD_FIRST)
 
     def close(self) -> None:
         """End all streams."""
@@ -121,6 +131,32 @@ class WorkflowChanges:
             self._contact_check = asyncio.get_running_loop().call_later(PROGRESS_S, periodic.Tick(self._check_contact))
             if self.is_cut_off():
                 self._wake(list(self._waiting))
+
+    def _tell(self, workers: tuple[str, str, str], count: int) -> None:
+        """Wake the workers that have waited longest. If all were woken for each run, all would try to claim it."""
+        waiting, loop = self._waiting.get(workers, {}), asyncio.get_running_loop()
+        if len(waiting) <= count:
+            self._wake([workers])
+            return
+        for changed in islice(waiting, count):
+            _resolve(changed)
+        if workers not in self._telling_more:
+            self._telling_more.add(workers)
+            loop.call_later(_TELL_MORE_S, self._tell_more, workers, 2 * count)
+        if workers not in self._telling_all:
+            self._telling_all.add(workers)
+            loop.call_later(_TELL_ALL_S, self._tell_all, workers)
+
+    def _tell_more(self, workers: tuple[str, str, str], count: int) -> None:
+        self._telling_more.remove(workers)
+        namespace, prefix, workflow = workers
+        with suppress(StorageError, OSError):  # The streams read the same rows soon, and then stop the node.
+            if not self._is_closed and self._tables.has_queued(Work(namespace, [workflow], prefix, "")):
+                self._tell(workers, count)
+
+    def _tell_all(self, workers: Subject) -> None:
+        self._telling_all.remove(workers)
+        self._wake([workers])
 
     def _wake(self, subjects: Sequence[Subject]) -> None:
         is_waking = bool(self._to_wake)

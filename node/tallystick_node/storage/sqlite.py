@@ -145,6 +145,11 @@ class SqliteConnection:
         """Whether the transaction started with `begin` has changed any row."""
         return self.in_transaction and self._connection.total_changes != self._changes_before
 
+    @property
+    def changed_rows(self) -> int:
+        """How many rows this connection has changed, including those that were rolled back."""
+        return self._connection.total_changes
+
     def begin(self) -> None:
         """Start a transaction. It reads the data that is committed now, and may write."""
         self.execute("BEGIN")

@@ -43,7 +43,8 @@ def keep_payloads_of_output(tables: Tables, run: RunRecord, now: int, *texts: by
 def save_text(tables: Tables, run: RunRecord, which: Text, text: bytes, now: int) -> None:
     rows = tables.workflows
     rows.save_text(run.number, which, text)
-    refer_to_payloads(tables, run.target, run.number, now, *(rows.text(run.number, each) for each in Text))
+    texts = [text if each is which else rows.text(run.number, each) for each in Text]
+    refer_to_payloads(tables, run.target, run.number, now, *texts)
 
 
 def _add_references(tables: Tables, log: LogRecord, number: int, now: int, ids: Sequence[bytes]) -> None:

@@ -63,7 +63,7 @@ class DueRows:
                 self._bookmarks[key] = min(self._bookmarks[key], (unix_ms, row.number))
 
     def first(self, kind: Timed, work: Work, workflow: str, until_unix_ms: int, limit: int) -> list[Place]:
-        """Return rows that a worker can take until a time. They are unsorted, and include the first `limit`.
+        """Return the first rows that a worker can take until a time.
 
         The rows that are due and those of the worker's agents are read side by side, until either gives the answer.
         So a claim is slowed neither by a queue of other agents nor by the sleeping runs of its own.
@@ -102,7 +102,7 @@ class DueRows:
                 if moves_bookmark:
                     self._set_bookmark(key, (unix_ms, number + 1))
                 if (row := next(own, None)) is None:
-                    return by_agent
+                    return sorted(by_agent)[:limit]
                 if row[2]:
                     by_agent.append((row[0], row[1]))
         return by_time

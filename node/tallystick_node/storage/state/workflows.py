@@ -11,7 +11,7 @@ import hashlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from tallystick_node.core.limits import RUN_RESERVED_MS
 from tallystick_node.core.types import Target
@@ -36,6 +36,8 @@ from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
 from tallystick_node.storage.state.due_rows import DUE_SCHEDULES, QUEUED_RUNS, TIMED_RUNS, DueRows, Timed
+
+T = TypeVar("T")
 
 WORKFLOWS_FORMAT: Final = 5
 INDEXED_FORMAT: Final = 6
@@ -125,6 +127,7 @@ _IS_NEEDED: Final = f"""CASE WHEN parent > 0
             EXISTS (SELECT 1 FROM runs AS below WHERE below.number = CAST(name AS INTEGER))
             OR EXISTS ({_OPEN_CHILD} = CAST(name AS INTEGER)))) END"""
 _LOSSES_KEPT: Final = 10_000
+_ANSWERS_KEPT: Final = 256
 _RUNS_KEPT: Final = 2048
 _LISTING_REACHES: Final = (1000, 20_000)
 """How many entries of an index a page of a listing looks at: at first, and if those were too few."""
@@ -136,6 +139,13 @@ class _Counters(NamedTuple):
     last_number: int = 0
     last_event: int = 0
     is_paused: int = 0
+
+
+class WorkerNews(NamedTuple):
+    """A change for the workers of a workflow. Unless it `is_for_all`, a run was only queued or claimed."""
+
+    workflow: str
+    is_for_all: bool
 
 
 class RunFilter(NamedTuple):
@@ -168,7 +178,9 @@ class SqlWorkflowTables:
         self._records = OrderedDict[int, RunRecord]()
         self._records_by_id: dict[tuple[str, str, str], RunRecord] = {}
         self._due_rows = DueRows(sql)
-        self._changed_agents: dict[Target, set[str]] | None = {}
+        self._answers: dict[object, object] = {}
+        self._answered_at = 0
+        self._changed_agents: dict[Target, set[WorkerNews]] | None = {}
         self.exist = self.may_have_pending = self._is_indexed = False
         self.woken = 0
         self.lost_workers: Final = deque[tuple[RunRecord, bool]](maxlen=_LOSSES_KEPT)
@@ -180,6 +192,7 @@ class SqlWorkflowTables:
         self._records.clear()
         self._records_by_id.clear()
         self._due_rows.forget()
+        self._answers.clear()
         rows = self._select("workflows", "")
         self._counters = _Counters(*rows[0][1:]) if rows else _Counters()
         self.woken = 0
@@ -228,10 +241,10 @@ class SqlWorkflowTables:
         self.woken = 0
         return hash_
 
-    def take_changed_agents(self) -> dict[Target, set[str]] | None:
+    def take_changed_agents(self) -> dict[Target, set[WorkerNews]] | None:
         """Return the agents whose rows have changed since the last call; None if that may be any.
 
-        Each comes with the workflows whose workers the change concerns.
+        Each comes with what workers have to learn of the change.
         """
         changed, self._changed_agents = self._changed_agents, {}
         return changed
@@ -306,6 +319,10 @@ class SqlWorkflowTables:
             return min(first or again, again)
         return first
 
+    def has_queued(self, work: Work) -> bool:
+        """Return whether a run without a timer waits for such a worker."""
+        return bool(self._due(QUEUED_RUNS, work, MAX_INTEGER, 1))
+
     def _runs_for(self, work: Work, now_unix_ms: int) -> list[Timed]:
         """Select the queued and the timed runs that a worker may take."""
         reserved = f"SELECT 1 FROM run_waits WHERE kind = {Mark.RESERVED}"
@@ -357,7 +374,7 @@ class SqlWorkflowTables:
     def holders(self, namespace: str, limit: int) -> Sequence[str]:
         """Return the workers that execute runs."""
         query = "SELECT DISTINCT holder FROM runs INDEXED BY runs_by_holder WHERE status = 2 AND namespace = ? LIMIT ?"
-        return [row[0] for row in self._sql.rows(query, (namespace, limit))] if self.exist else []
+        return [row[0] for row in self._repeated(self._sql.rows, query, (namespace, limit))] if self.exist else []
 
     def unended_children(self, parent: int, after: int, upto: int, limit: int) -> Sequence[int]:
         query = (
@@ -449,8 +466,9 @@ class SqlWorkflowTables:
         self._remember(run)
         if run.ready_unix_ms:
             self._due_rows.note(TIMED_RUNS if run.has_timer else QUEUED_RUNS, run, run.ready_unix_ms)
-        is_news = before is None or before.ready_unix_ms or run.ready_unix_ms or before.cancel or run.cancel
-        self._note(run.target, [run.workflow] if is_news else ())
+        is_for_all = bool(run.cancel or (before and before.cancel) or (run.has_timer and run.ready_unix_ms))
+        is_news = is_for_all or before is None or before.ready_unix_ms or run.ready_unix_ms
+        self._note(run.target, [WorkerNews(run.workflow, is_for_all)] if is_news else ())
 
     def remove_run(self, run: RunRecord) -> None:
         self._pass_links_up(run.namespace, run.number)
@@ -647,7 +665,7 @@ class SqlWorkflowTables:
     def save_schedule(self, schedule: Schedule) -> None:
         self._put("schedules", schedule)
         self._due_rows.note(DUE_SCHEDULES, schedule, schedule.due_unix_ms)
-        self._note(Target(schedule.namespace, schedule.agent), [schedule.workflow])
+        self._note(Target(schedule.namespace, schedule.agent), [WorkerNews(schedule.workflow, is_for_all=True)])
 
     def remove_schedule(self, schedule: Schedule) -> None:
         self._delete("schedules", "number = ?", schedule.number)
@@ -656,12 +674,22 @@ class SqlWorkflowTables:
         """Return the times and numbers of the first rows that a worker can take until a time."""
         if not (self.exist and limit):
             return []
-        workflows = dict.fromkeys(work.workflows)
-        found = [each for name in workflows for each in self._due_rows.first(kind, work, name, until_unix_ms, limit)]
+        found, agents = list[tuple[int, int]](), work._replace(workflows=())
+        for workflow in dict.fromkeys(work.workflows):
+            found += self._repeated(self._due_rows.first, kind, agents, workflow, until_unix_ms, limit)
         return sorted(found)[:limit]
 
+    def _repeated(self, query: Callable[..., T], *arguments: object) -> T:
+        """Run a query, unless no row has changed since its last answer. Workers and steps ask the same many times."""
+        if self._answered_at != self._sql.changed_rows or len(self._answers) >= _ANSWERS_KEPT:
+            self._answers.clear()
+            self._answered_at = self._sql.changed_rows
+        if (key := (query, arguments)) not in self._answers:
+            self._answers[key] = query(*arguments)
+        return cast("T", self._answers[key])
+
     def _runs(self, which: str, *values: Value) -> list[RunRecord]:
-        numbers = self._sql.rows(f"SELECT number FROM runs {which}", values) if self.exist else ()
+        numbers = self._repeated(self._sql.rows, f"SELECT number FROM runs {which}", values) if self.exist else ()
         return [self._indexed(number) for (number,) in numbers]
 
     def _indexed(self, number: int) -> RunRecord:
@@ -693,7 +721,7 @@ class SqlWorkflowTables:
         return [_checked(self._sql, table, row) for row in rows]
 
     def _number(self, query: str, *values: Value) -> int:
-        row = self._sql.row(query, values) if self.exist else None
+        row = self._repeated(self._sql.row, query, values) if self.exist else None
         return 0 if row is None else int(row[0])
 
     def _put(self, table: str, row: Sequence[Value]) -> None:
@@ -710,9 +738,9 @@ class SqlWorkflowTables:
         self._sql.execute(f"DELETE FROM {table} WHERE {which}", values)
         self._changes.append(b"-%b %d" % (table.encode(), row_sum(*_portable(values))))
 
-    def _note(self, target: Target, workflows: Sequence[str] = ()) -> None:
+    def _note(self, target: Target, news: Sequence[WorkerNews] = ()) -> None:
         if self._changed_agents is not None:
-            self._changed_agents.setdefault(target, set()).update(workflows)
+            self._changed_agents.setdefault(target, set()).update(news)
             if len(self._changed_agents) > _CHANGED_KEPT:
                 self._changed_agents = None
 
