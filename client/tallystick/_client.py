@@ -535,6 +535,7 @@ class Client:
         self,
         *,
         agent: str | None = None,
+        prefix: str = "",
         follow: bool = False,
         limit: int | None = None,
         timeout_s: float | None = None,
@@ -543,6 +544,7 @@ class Client:
 
         Args:
             agent: only those of this agent.
+            prefix: only those of the agents whose names begin with it.
             follow: do not end, but yield each new question as it is asked. After a long interruption, open ones come
                 once more.
             limit: read only the questions that were stored first, at most this many. Not with `follow`.
@@ -553,7 +555,10 @@ class Client:
         """
         if limit is not None and (follow or limit < 1):
             raise Invalid("limit must be at least 1, and cannot be used with follow", metadata={"field": "limit"})
-        return self._questions.follow(agent, timeout_s) if follow else self._questions.open(agent, timeout_s, limit)
+        check_text(prefix=prefix)
+        if follow:
+            return self._questions.follow(agent, timeout_s, prefix)
+        return self._questions.open(agent, timeout_s, limit, prefix)
 
     async def answer(
         self,

@@ -470,6 +470,7 @@ class SyncClient:
         self,
         *,
         agent: str | None = None,
+        prefix: str = "",
         follow: bool = False,
         limit: int | None = None,
         timeout_s: float | None = None,
@@ -478,6 +479,7 @@ class SyncClient:
 
         Args:
             agent: only those of this agent.
+            prefix: only those of the agents whose names begin with it.
             follow: do not end, but yield each new question as it is asked. After a long interruption, open ones come
                 once more.
             limit: read only the questions that were stored first, at most this many. Not with `follow`.
@@ -487,7 +489,8 @@ class SyncClient:
             Invalid: `limit` is below 1, or is given with `follow`.
         """
         return SyncIterator(
-            self._portal, self._inner.questions(agent=agent, follow=follow, limit=limit, timeout_s=timeout_s)
+            self._portal,
+            self._inner.questions(agent=agent, prefix=prefix, follow=follow, limit=limit, timeout_s=timeout_s),
         )
 
     def answer(

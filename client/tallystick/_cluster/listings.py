@@ -59,11 +59,20 @@ async def list_newest_agents(
 
 
 async def agent_pages(
-    calls: Calls, namespace: str, prefix: str, consistency: Consistency, timeout_s: float | None, after: str = ""
+    calls: Calls,
+    namespace: str,
+    prefix: str,
+    consistency: Consistency,
+    timeout_s: float | None,
+    after: str = "",
+    *,
+    asker_prefix: str = "",
 ) -> AsyncGenerator[state_pb2.ListAgentsResponse, None]:
     """Yield the pages of `list_agents` as the nodes send them."""
     check_text(prefix=prefix, after=after)
-    request = state_pb2.ListAgentsRequest(namespace=namespace, prefix=prefix, after=after, limit=_PAGE)
+    request = state_pb2.ListAgentsRequest(
+        namespace=namespace, prefix=prefix, after=after, limit=_PAGE, asker_prefix=asker_prefix
+    )
     while True:
         request.options.CopyFrom(calls.session.read_options(consistency))
         page = await calls.read(

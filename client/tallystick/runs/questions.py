@@ -263,17 +263,19 @@ class Questions:
         raise _not_found(question_id)
 
     async def open(
-        self, agent: str | None, timeout_s: float | None, limit: int | None = None
+        self, agent: str | None, timeout_s: float | None, limit: int | None = None, prefix: str = ""
     ) -> AsyncGenerator[Question, None]:
         """Yield the questions without an answer, oldest first; with `limit`, only those that were stored first."""
-        for question in await self._open(agent, timeout_s, limit):
+        for question in await self._open(agent, timeout_s, limit, prefix):
             yield question
 
-    async def follow(self, agent: str | None, timeout_s: float | None) -> AsyncGenerator[Question, None]:
+    async def follow(
+        self, agent: str | None, timeout_s: float | None, prefix: str = ""
+    ) -> AsyncGenerator[Question, None]:
         """Yield the questions without an answer, and then each new one."""
         while True:
             revision = await current_revision(self._calls, self._namespace)
-            listed = await self._open(agent, timeout_s)
+            listed = await self._open(agent, timeout_s, prefix=prefix)
             for question in listed:
                 yield question
             known = {(question.key, question.asked_unix_ms) for question in listed}  # It may be asked again.
@@ -282,7 +284,7 @@ class Questions:
                 async with aclosing(watch(self._calls, request, revision, timeout_s)) as events:
                     async for event in events:
                         asked = _question_in(event) if isinstance(event, MutationEvent) else None
-                        if asked is not None and (asked.key, asked.asked_unix_ms) not in known:
+                        if asked and asked.agent.startswith(prefix) and (asked.key, asked.asked_unix_ms) not in known:
                             yield asked
 
     async def withdraw(
@@ -390,19 +392,31 @@ class Questions:
         words = ["tallystick", "answer", question.id, answer, "-n", self._namespace, "-e", address]
         return shlex.join(words)
 
-    async def _open(self, agent: str | None, timeout_s: float | None, limit: int | None = None) -> list[Question]:
+    async def _open(
+        self, agent: str | None, timeout_s: float | None, limit: int | None = None, prefix: str = ""
+    ) -> list[Question]:
         found = []
-        names = self._names(agent, timeout_s) if limit is None else self._oldest_names(agent, timeout_s, limit)
+        # An older node ignores the prefix, so the oldest of its names may belong to other agents.
+        names = (
+            self._oldest_names(agent, timeout_s, limit)
+            if limit and not prefix
+            else self._names(agent, timeout_s, prefix)
+        )
         async for name in names:
             with suppress(NotFound):  # it has just ended
                 question, is_answered = await self._read(self._agent(name), _id_in(name))
-                if not is_answered:
+                if not is_answered and question.agent.startswith(prefix):
                     found.append(question)
-        return sorted(found, key=lambda question: (question.asked_unix_ms, question.id))
+        return sorted(found, key=lambda question: (question.asked_unix_ms, question.id))[:limit]
 
-    async def _names(self, agent: str | None, timeout_s: float | None) -> AsyncGenerator[str, None]:
+    async def _names(self, agent: str | None, timeout_s: float | None, prefix: str = "") -> AsyncGenerator[str, None]:
         listed = agent_pages(
-            self._calls, self._namespace, prefix_of_questions(agent), Consistency.LINEARIZABLE, timeout_s
+            self._calls,
+            self._namespace,
+            prefix_of_questions(agent),
+            Consistency.LINEARIZABLE,
+            timeout_s,
+            asker_prefix=prefix,
         )
         async with aclosing(listed) as pages:
             async for page in pages:

@@ -1339,6 +1339,7 @@ class ListAgentsRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     NEWEST_FIRST_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
+    ASKER_PREFIX_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     after: _builtins.str
@@ -1347,6 +1348,8 @@ class ListAgentsRequest(_message.Message):
     """0 means 100; at most 1000"""
     newest_first: _builtins.bool
     """order by the newest event instead of by name; `after` must be empty"""
+    asker_prefix: _builtins.str
+    """For a listing of questions: the node may leave out those of agents without this prefix. Older nodes ignore it."""
     @_builtins.property
     def options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
@@ -1363,10 +1366,11 @@ class ListAgentsRequest(_message.Message):
         limit: _builtins.int = ...,
         newest_first: _builtins.bool = ...,
         before: _common_pb2.Revision | None = ...,
+        asker_prefix: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "limit", b"limit", "namespace", b"namespace", "newest_first", b"newest_first", "options", b"options", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "asker_prefix", b"asker_prefix", "before", b"before", "limit", b"limit", "namespace", b"namespace", "newest_first", b"newest_first", "options", b"options", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -387,6 +387,8 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
             check_name("prefix", request.prefix)
         await self._log.ready(read_options(request.options, context))
         narrow = self._visible.agents(partial(calls.permissions, context), request.namespace, request.prefix)
+        if request.asker_prefix:
+            narrow = await self._visible.asked_by(self._log, request.namespace, request.asker_prefix, narrow)
         if request.newest_first:
             page = await self._newest_agents(request, narrow)
         else:

@@ -33,6 +33,7 @@ from tallystick_node.core.schemas import SchemaEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.encoding.mutations import decode_mutation
+from tallystick_node.services.askers import AskerIndex
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items
 from tallystick_node.storage.pages import NameRange, Page, take_page
 from tallystick_node.storage.state.queries import Head, StateQueries
@@ -147,6 +148,7 @@ class VisibleLogs:
         self._reads = reads
         self._askers: OrderedDict[str, str] = OrderedDict()
         """Agents by the prefix of their questions. The digest proves an entry, so none becomes stale."""
+        self._index = AskerIndex(reads, self._asker)
 
     def agents(self, rights: Rights, namespace: str, prefix: str) -> Narrow:
         """Narrow a listing with this prefix."""
@@ -158,6 +160,11 @@ class VisibleLogs:
             return rest if granted is None else self._first_questions(_asking(granted, namespace), namespace, rest)
 
         return narrow
+
+    async def asked_by(self, log: ReplicatedLog, namespace: str, prefix: str, narrow: Narrow) -> Narrow:
+        """Narrow a listing of questions further, to those of the agents with a prefix."""
+        ranges = await log.read_in_steps(self._index.search(namespace, prefix))
+        return lambda rest: part if (part := _first_of(ranges, rest)).is_empty else narrow(part)
 
     def events(self, rights: Rights, namespace: str, prefix: str) -> Callable[[Event], bool] | None:
         """Return the test for events of a watch with this prefix, by the rules of this moment. None: all pass."""

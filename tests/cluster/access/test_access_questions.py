@@ -73,6 +73,7 @@ async def test_an_agent_asks_and_a_person_answers(cluster, name, who):
         waiting = asyncio.create_task(ann.agent(name).ask("May I?", id="q"))
         assert (await anext(followed)).key == (name, "q")
         assert await keys(person) == await keys(ann) == await keys(person, agent=name) == [(name, "q")]
+        assert [await keys(person, prefix=each) for each in "ab"] == [[(name, "q")], []]
         assert await keys(person, agent="bob") == []
         await person.answer("q", value=True)
         assert await waiting is True

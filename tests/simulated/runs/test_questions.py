@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 from typing import Any, cast
 
 import pytest
@@ -369,4 +370,37 @@ def test_a_log_that_holds_no_question_hides_no_other() -> None:
             await client.agent(questions.question_log("a", str(number))).append(ops.set("/question", stored))
         assert [question.id for question in await listed(client)] == ["good"]
 
+    simulated(scenario)
+
+
+@pytest.mark.parametrize("is_node_older", [False, True])
+def test_a_listing_by_prefix_reads_only_the_questions_of_those_agents(monkeypatch, is_node_older) -> None:
+    async def scenario(client: Client) -> None:
+        async def ask(*agents: str) -> None:
+            for agent in agents:
+                with pytest.raises(TimeoutError):
+                    await client.agent(agent).ask("May I?", id="q", timeout_s=0)
+                await asyncio.sleep(0.01)
+
+        async def askers(**options: Any) -> list[str]:
+            read.clear()
+            found = [each.agent async for each in client.questions(prefix="ann/", **options)]
+            assert is_node_older or options or len(read) == len(found)
+            return found
+
+        await ask("bob/1", "ann/2", "ann", "ann/1")
+        assert (await askers(), await askers(limit=1)) == (["ann/2", "ann/1"], ["ann/2"])
+        await client.withdraw("q", agent="ann/2")
+        await ask("bob/2", "bob/3", "bob/4")
+        assert await askers() == ["ann/1"]
+        async with aclosing(client.questions(prefix="ann/", follow=True)) as followed:
+            assert (await anext(followed)).agent == "ann/1"
+            await ask("bob/5", "ann/2")
+            assert (await anext(followed)).agent == "ann/2"
+        assert await askers() == ["ann/1", "ann/2"]
+
+    read, parse, pages = [], questions.stored_question, questions.agent_pages
+    monkeypatch.setattr(questions, "stored_question", lambda state: read.append(state) or parse(state))
+    if is_node_older:
+        monkeypatch.setattr(questions, "agent_pages", lambda *args, **_: pages(*args))
     simulated(scenario)

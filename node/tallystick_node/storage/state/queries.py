@@ -372,6 +372,11 @@ class StateQueries:
             search = search._replace(within=Range(search.within.after, end))
         return search_checkpoints(self._sql, line, search)
 
+    def logs_created_after(self, number: int, limit: int) -> list[tuple[int, Target]]:
+        """Return the numbers and names of the next logs, which are verified when the logs are looked up."""
+        query = "SELECT number, namespace, agent, branch FROM logs WHERE number > ? ORDER BY number LIMIT ?"
+        return [(row[0], Target(*row[1:])) for row in self._sql.rows(query, (number, limit))]
+
     def agent_names(
         self, namespace: str, prefix: str, after: str, limit: int, within: NameRange = ALL_NAMES
     ) -> Page[str]:
