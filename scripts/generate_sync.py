@@ -93,6 +93,7 @@ CALLED_HERE: Final = {
 """Methods that call what the caller hands in, on the caller's own thread, and the parameters that those are."""
 BY_HAND: Final = {
     ("Agent", "first"): ("sync_first", "tallystick._blocking.run"),
+    ("Agent", "results"): ("sync_results", "tallystick._blocking.run"),
     ("Agent", "run"): ("run_sync", "tallystick._blocking.run"),
     ("Client", "check_runs"): ("sync_check", "tallystick._blocking.run"),
     ("Client", "worker"): ("sync_worker", "tallystick._blocking.run"),

@@ -2,7 +2,6 @@
 
 import asyncio
 import sys
-from contextlib import suppress
 
 import tallystick
 from examples import model
@@ -35,10 +34,8 @@ async def research(agent, topic):
         await agent.client.agent(f"{agent.name}/{number}").start(investigate, agent.name, question)
         for number, question in enumerate(questions)
     ]
-    findings = []
-    for child in children:
-        with suppress(Exception):  # A child that has failed is left out of the report.
-            findings.append(await child.result())  # The lead holds no worker while it waits.
+    results = await agent.results(children, return_exceptions=True)  # The lead holds no worker while it waits.
+    findings = [each for each in results if isinstance(each, str)]  # A child that has failed is left out.
     return await ask(f"Write a report on {topic} from these {len(findings)} findings.\n" + "\n".join(findings))
 
 

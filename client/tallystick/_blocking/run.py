@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -86,6 +86,14 @@ def _async_wait(portal: Portal, wait: Any) -> Callable[..., Any]:
         "agent.first(reply=agent.receive, reminder=functools.partial(agent.sleep, 60)). A thread can't be cancelled, "
         "so start other work as a child run and pass its `result`"
     )
+
+
+def sync_results(_agent: Any, portal: Portal, inner: Agent, children: Iterable[Any], **options: bool) -> list[Any]:
+    """Collect the runs on the caller's thread, since a generator may start them."""
+    runs = list(children)
+    with suppress(AttributeError):  # `Agent.results` refuses what is no run.
+        runs = [unwrapped(each)[1] for each in runs]
+    return portal.run(inner.results(runs, **options))
 
 
 def sync_worker(client: Any, portal: Portal, inner: Client, /, *workflows: Workflow[Any], **options: Any) -> Worker:

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, overload
 
 from tallystick._blocking.portal import Portal, SyncIterator
-from tallystick._blocking.run import run_sync, sync_check, sync_first, sync_worker
+from tallystick._blocking.run import run_sync, sync_check, sync_first, sync_results, sync_worker
 from tallystick._client import STATUS_TIMEOUT_S, Client
 from tallystick._cluster.members import Members
 from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
@@ -2196,6 +2196,27 @@ class SyncAgent:
             Invalid: The call is not made in a run, or an argument can't take part in a race.
         """
         return sync_first(self, self._portal, self._inner, key, **coroutines)
+
+    def results(self, children: Iterable[RunHandle[Any]], *, return_exceptions: bool = False) -> list[Any]:
+        """Wait for several runs, and return their results in the same order, as `asyncio.gather` would.
+
+        A workflow that waits here for its children is woken once, and not for each of them. The first error is raised
+        as soon as it happens, and the other runs continue. In a run that is no workflow, and for runs of another
+        namespace, the runs are awaited one after the other.
+
+        Example:
+            children = [agent.client.agent(f"page/{n}").start(summarize, n) for n in range(300)]
+            summaries = agent.results(children)
+
+        Args:
+            children: The runs, as `start` or `get_run` has returned them. A workflow can pass up to 10,000.
+            return_exceptions: Wait for all runs, and put the error of a run in the place of its result.
+
+        Raises:
+            RunCancelled: A run was cancelled.
+            Conflict: `RUN_CIRCLE`, the calling workflow would wait for itself.
+        """
+        return sync_results(self, self._portal, self._inner, children, return_exceptions=return_exceptions)
 
     def now(self, *, key: str = "") -> datetime:
         """In a workflow of this agent, return the cluster's time in UTC. A later execution gets the same time.

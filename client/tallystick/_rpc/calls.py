@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
 import grpc
@@ -79,6 +79,7 @@ class Calls:
         before_write: gets each request of `write` before it is sent, and may change or refuse it.
         reconnecting: held by the stream that looks for another node. Thousands of others may wait behind it.
         looking_for_workers: held by the wait that checks whether its run is served, for the same reason.
+        runs_to_read: the agents and ids of the runs that will be read together, by namespace.
     """
 
     def __init__(self, endpoints: Endpoints, *, timeout_s: float, runtime: Environment, token: Token | None) -> None:
@@ -89,6 +90,7 @@ class Calls:
         self.background = Background()
         self.reconnecting = asyncio.Lock()
         self.looking_for_workers = asyncio.Lock()
+        self.runs_to_read: dict[str, dict[asyncio.Future[Any], tuple[str, str]]] = {}
         self.before_write: Callable[[object], None] | None = None
         self.closed = False
         self._loop: asyncio.AbstractEventLoop | None = None

@@ -88,6 +88,7 @@ from tallystick.workflows import handle
 from tallystick.workflows.decorator import FirstT, P, SecondT, Startable, Workflow, stored_call
 from tallystick.workflows.execution import Execution, current_execution
 from tallystick.workflows.handle import ResultT, RunHandle
+from tallystick.workflows.results import results
 from tallystick.workflows.store import Duration, IfBusy, WorkflowStore, start_request
 from tallystick.workflows.values import ScheduleInfo
 
@@ -1396,6 +1397,28 @@ class Agent:
             Invalid: The call is not made in a run, or an argument can't take part in a race.
         """
         return await races.first(key, coroutines)
+
+    @must_await
+    async def results(self, children: Iterable[RunHandle[Any]], *, return_exceptions: bool = False) -> list[Any]:
+        """Wait for several runs, and return their results in the same order, as `asyncio.gather` would.
+
+        A workflow that waits here for its children is woken once, and not for each of them. The first error is raised
+        as soon as it happens, and the other runs continue. In a run that is no workflow, and for runs of another
+        namespace, the runs are awaited one after the other.
+
+        Example:
+            children = [await agent.client.agent(f"page/{n}").start(summarize, n) for n in range(300)]
+            summaries = await agent.results(children)
+
+        Args:
+            children: The runs, as `start` or `get_run` has returned them. A workflow can pass up to 10,000.
+            return_exceptions: Wait for all runs, and put the error of a run in the place of its result.
+
+        Raises:
+            RunCancelled: A run was cancelled.
+            Conflict: `RUN_CIRCLE`, the calling workflow would wait for itself.
+        """
+        return await results(list(children), return_exceptions=return_exceptions)
 
     async def now(self, *, key: str = "") -> datetime:
         """In a workflow of this agent, return the cluster's time in UTC. A later execution gets the same time.

@@ -1433,6 +1433,8 @@ class SuspendRunRequest(_message.Message):
     RUNS_FIELD_NUMBER: _builtins.int
     KNOWS_CANCEL_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    ENDS_FIELD_NUMBER: _builtins.int
+    WAKES_ON_FAILURE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     wake_unix_ms: _builtins.int
@@ -1441,6 +1443,10 @@ class SuspendRunRequest(_message.Message):
     knows_cancel: _builtins.bool
     """its code has been given the cancel; otherwise a cancel makes the run due at once"""
     actor: _builtins.str
+    ends: _builtins.int
+    """It wakes only after so many of `runs` have ended. 0 means 1, and so does any number until all nodes know it."""
+    wakes_on_failure: _builtins.bool
+    """it also wakes when one of them fails, is cancelled or is removed"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -1459,10 +1465,12 @@ class SuspendRunRequest(_message.Message):
         runs: _abc.Iterable[_builtins.int] | None = ...,
         knows_cancel: _builtins.bool = ...,
         actor: _builtins.str = ...,
+        ends: _builtins.int = ...,
+        wakes_on_failure: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "wake_unix_ms", b"wake_unix_ms", "wants_message", b"wants_message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "ends", b"ends", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -53,6 +53,7 @@ class RunHandle(Generic[ResultT]):
         self._agent = agent
         self._id = run_id
         self._types = types
+        self.source = store, types  # `Agent.results` reads and converts the results of many handles together.
 
     def __repr__(self) -> str:
         return f"RunHandle({self._agent!r}, {self._id!r})"
@@ -290,7 +291,7 @@ class RunHandle(Generic[ResultT]):
         run = await self._store.get_with_others(self._agent, self._id)
         if not STATUSES[run.status].has_ended:
             execution.check_other_agent(self._agent)
-            ended = await execution.waits.waiting(replace(wait, run=run.number), self._ended)
+            ended = await execution.waits.waiting(replace(wait, runs=(run.number,)), self._ended)
             run = ended or await self._store.get_with_others(self._agent, self._id)
         if await execution.waits.is_late(wait, run.ended_unix_ms):
             raise TimeoutError(f"run {self._id!r} of agent {self._agent!r} has ended only after the timeout")

@@ -84,7 +84,6 @@ class WorkflowStore:
         self.actor: Final = actor
         payloads = Payloads(calls, namespace=namespace, actor=actor, consistency=Consistency.LINEARIZABLE)
         self.values: Final = LargeResults(payloads, calls.guard if has_secrets else None)
-        self._to_read: dict[asyncio.Future[workflow_pb2.RunInfo | None], tuple[str, str]] = {}
 
     @property
     def questions(self) -> Questions:
@@ -169,17 +168,17 @@ class WorkflowStore:
     async def get_with_others(self, agent: str, run_id: str) -> workflow_pb2.RunInfo:
         """Read a run with its result. The first caller in a pass of the event loop reads for all of them."""
         own: asyncio.Future[workflow_pb2.RunInfo | None] = asyncio.get_running_loop().create_future()
-        batch, found = self._to_read, []
+        batch, found = self.calls.runs_to_read.setdefault(self.namespace, {}), []
         batch[own] = agent, run_id
         if len(batch) == 1:
             try:
-                await asyncio.sleep(0)
-                self._to_read = {}
+                try:
+                    await asyncio.sleep(0)
+                finally:
+                    del self.calls.runs_to_read[self.namespace]
                 if len(batch) > 1:
                     found = [run async for run in self.get_many(list(batch.values()))]
             finally:  # If this caller is cancelled or fails, the others read for themselves.
-                if self._to_read is batch:
-                    self._to_read = {}
                 for future, run in itertools.zip_longest(batch, found):
                     if not future.done():
                         future.set_result(run)

@@ -41,7 +41,8 @@ class Wait:
         call: the name of the call that waits.
         until_unix_ms: the wait is over at this cluster time at the latest.
         is_inside: a step waits, so the run cannot be suspended for it.
-        question, run: the id of a question, or the number of a run.
+        question, runs: the id of a question, or the numbers of runs.
+        ends: so many of these runs must end. With `wakes_on_failure`, one without a result is enough.
     """
 
     call: str
@@ -49,7 +50,9 @@ class Wait:
     is_inside: bool
     wants_message: bool = False
     question: str = ""
-    run: int = 0
+    runs: tuple[int, ...] = ()
+    ends: int = 1
+    wakes_on_failure: bool = False
 
 
 class Suspension:
@@ -86,6 +89,7 @@ class Suspension:
         self._patience_s, self._store, self._on_change = patience_s, store, on_change
         self._held = 0
         self._readers = 0
+        self._inner_waits: set[Wait] = set()
         self._in_steps: dict[Scope, asyncio.Task[Any]] = {}
         self._on_hold: set[Scope] = set()
         """The scopes around the calls at which the run is held."""
@@ -96,7 +100,9 @@ class Suspension:
     @property
     def needs_worker(self) -> bool:
         """False while it cannot be suspended though it waits for another run, which may need this place."""
-        return not (self._readers or any(wait.run and (wait.is_inside or self._awake_looks) for wait in self.waits))
+        return not (
+            self._readers or any(wait.runs for wait in (self.waits if self._awake_looks else self._inner_waits))
+        )
 
     def press(self) -> None:
         """Give up the worker sooner if the code only waits."""
@@ -208,11 +214,14 @@ class Suspension:
     def waiting(self, wait: Wait) -> Iterator[asyncio.Future[BaseException]]:
         """Count the block as a wait, and give it the future that interrupts it."""
         self.waits[wait] = self._loop.create_future()
+        if wait.is_inside:
+            self._inner_waits.add(wait)
         try:
             self._changed()
             yield self.waits[wait]
         finally:
             del self.waits[wait]
+            self._inner_waits.discard(wait)
             self._changed()
 
     @contextmanager
@@ -264,7 +273,7 @@ class Suspension:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         self._idle_timer, self._awake_looks = None, 0
-        is_idle = 0 < self.calls == self._held + sum(not wait.is_inside for wait in self.waits)
+        is_idle = 0 < self.calls == self._held + len(self.waits) - len(self._inner_waits)
         if is_idle and self.suspending is None and not (self.over.done() or self._on_hold):
             self._idle_timer = self._loop.call_later(self._patience_s, self._begin_suspending)
         self._offer_place()
@@ -285,7 +294,9 @@ class Suspension:
             wake_unix_ms=1 if self._held or is_at_work else min(times, default=0),
             wants_message=any(wait.wants_message for wait in waits),
             questions=[wait.question for wait in waits if wait.question],
-            runs=[wait.run for wait in waits if wait.run],
+            runs=list({number: None for wait in waits for number in wait.runs}),
+            ends=min((wait.ends for wait in waits if wait.runs), default=0),  # No wait can be over after fewer.
+            wakes_on_failure=any(wait.wakes_on_failure for wait in waits),
             knows_cancel=self.knows_cancel,
         )
 
@@ -310,7 +321,7 @@ class Suspension:
         except TallystickError as error:
             if error.reason is Reason.RUN_CIRCLE:
                 self.suspending, awaited = None, int(error.metadata["awaited"])
-                self.interrupt(error, lambda wait: wait.run == awaited)
+                self.interrupt(error, lambda wait: awaited in wait.runs)
                 self._changed()
                 return
         self.mark_over(unwinds=True)

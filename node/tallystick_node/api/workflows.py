@@ -420,6 +420,8 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             tuple(request.runs),
             request.knows_cancel,
             calls.actor(context, request.actor),
+            ends=request.ends if self._is_upgraded else 0,
+            wakes_on_failure=request.wakes_on_failure and self._is_upgraded,
         )
         return await self._submit(command, context)
 

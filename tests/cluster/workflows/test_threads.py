@@ -252,3 +252,27 @@ def test_a_forked_child_exits_when_it_leaves_the_code_that_forked_it(client, fol
             assert client.agent("leaving").start("leaving_forks").result(timeout_s=WITHIN_S) == [1, 0, 3]
         finally:
             worker.kill()
+
+
+@tallystick.workflow
+def inverse(agent, number):
+    agent.receive()
+    return 1 / number
+
+
+@tallystick.workflow
+def inverses(agent):
+    children = (agent.client.agent(f"inverse/{each}").start(inverse, each) for each in (2, 0, 4))
+    return [
+        each if isinstance(each, float) else type(each).__name__
+        for each in agent.results(children, return_exceptions=True)
+    ]
+
+
+def test_a_blocking_parent_gives_up_its_thread_while_it_waits_for_results(client):
+    with client.worker(inverses, inverse, concurrency=1):
+        run = client.agent("inverses").start(inverses)
+        until_sync(lambda: run.status() == "waiting")
+        for each in (0, 2, 4):
+            client.agent(f"inverse/{each}").send("go")
+        assert run.result(timeout_s=WITHIN_S) == [0.5, "ZeroDivisionError", 0.25]

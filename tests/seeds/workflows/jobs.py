@@ -151,7 +151,12 @@ async def _act(agent: Agent, site: str, action: str) -> JSON:
             return await agent.ask(site, response_schema={"type": "string"})
         case ["child"]:
             name = child_name(site)
-            return await (await agent.client.agent(name).start(job, name, list(CHILD_ACTIONS))).result()
+            child = await agent.client.agent(name).start(job, name, list(CHILD_ACTIONS))
+            if (way := sum(site.encode()) % 3) == 0:
+                return await child.result()
+            sibling = await agent.client.agent(f"sibling-of-{name}").start(tick)
+            both = agent.results([child, sibling]) if way == 1 else asyncio.gather(child.result(), sibling.result())
+            return (await both)[0]
         case _:
             raise ValueError(action)
     return None

@@ -4,7 +4,8 @@ from tallystick import Agent
 from tallystick.agents.workflow_agent import WorkflowAgent
 
 RECORD_THEMSELVES = {
-    *("ask", "first", "now", "random_id", "receive", "run", "schedule", "send", "sleep", "start", "unschedule")
+    "results",
+    *("ask", "first", "now", "random_id", "receive", "run", "schedule", "send", "sleep", "start", "unschedule"),
 }
 CALL_WRAPPED_METHODS = {"get_state", "history", "rehydrate", "rehydrate_as"}
 STORE_NOTHING = {

@@ -31,8 +31,9 @@ VERSIONS = {
     "CopyAgent": (3, 3),
     "SetAccess": (3, 3),
     "EraseAgent": (4, 5),
+    "SuspendRun": (7, 8),
     **dict.fromkeys(["StartRun", "ClaimRuns", "CancelRun", "AddOutput", "RemoveEndedRuns"], (7, 8)),
-    **dict.fromkeys(["SuspendRun", "EndRun", "RetryRun", "ResumeRuns"], (7, 7)),
+    **dict.fromkeys(["EndRun", "RetryRun", "ResumeRuns"], (7, 7)),
     **dict.fromkeys(["PassOnChanges", "TakeMessage"], (7, 7)),
     **dict.fromkeys(["DeleteSchedule", "FireSchedule"], (7, 7)),
 }

@@ -127,7 +127,7 @@ SAMPLES = [
         7, AGENT, "r", "w", b"[1]", 2, 3, runs.IfBusy.INTERRUPT, 4, True, "me", True, b"f", True, True, "token"
     ),
     runs.ClaimRuns(7, "n", ("w", "v"), (2, 3), "team/", "a", "holder", "claim", 1000, 4, "me", True, True, 5, 6, True),
-    runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me"),
+    runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me", 2, True),
     runs.EndRun(7, AGENT, 2, 3, RunStatus.FAILED, b"[1]", 4, ("s2", "s1"), "me"),
     runs.CancelRun(7, AGENT, "r", True, "me", True),
     runs.PassOnChanges(7),

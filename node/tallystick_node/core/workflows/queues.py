@@ -55,12 +55,23 @@ def wake_waiters(tables: Tables, namespace: str, number: int, now: int) -> None:
     """Make the runs due that wait for one that has ended or is gone, as many as this command may still wake."""
     rows = tables.workflows
     left = limits.RUNS_WOKEN_AT_ONCE - rows.woken
-    waiting = rows.waiting_for(namespace, Wait(WaitKind.RUN, str(number)), left + 1)
+    wait = Wait(WaitKind.RUN, str(number))
+    waiting = rows.waiting_for(namespace, wait, left + 1)
     for run in waiting[:left]:
-        make_due(tables, run, now)
+        ends, wakes_on_failure = rows.mark(run.number, Mark.ENDS_LEFT) or (1, 0)
+        if ends > 1 and (not wakes_on_failure or is_done(tables, namespace, number)):
+            rows.remove_wait(run.number, wait)
+            rows.save_mark(run, Mark.ENDS_LEFT, (ends - 1, wakes_on_failure))
+        else:
+            make_due(tables, run, now)
         rows.woken += 1
     if len(waiting) > left:
         rows.save_pending_wake(namespace, number)
+
+
+def is_done(tables: Tables, namespace: str, number: int) -> bool:
+    run = tables.workflows.run_numbered(number)
+    return run is not None and run.namespace == namespace and run.status is RunStatus.DONE
 
 
 def end_run(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, now: int, actor: str) -> list[Event]:

@@ -150,6 +150,8 @@ class Mark(enum.IntEnum):
     """The runs that get its usage."""
     DESCENDANT = 19
     """One for each child that has children. A run inherits those of a descendant that is removed."""
+    ENDS_LEFT = 24
+    """How many of the runs that it waits for must still end, and 1 if a failure wakes it earlier or else 0."""
     COUNTED_BY = 20
     """The descendants whose usage is added to its own when that is read."""
     COUNTS_FOR = 21
@@ -436,6 +438,8 @@ class WorkflowTables(Protocol):
     def save_waits(self, run: RunRecord, waits: Sequence[Wait]) -> None:
         """Replace the waits of a run."""
         ...
+
+    def remove_wait(self, number: int, wait: Wait) -> None: ...
 
     def waiting_for(self, namespace: str, wait: Wait, limit: int) -> Sequence[RunRecord]:
         """Return the oldest runs that wait for something."""

@@ -28,6 +28,7 @@ from tallystick_node.core.workflows import lineage, suspects
 from tallystick_node.core.workflows.cancels import cancel_children, cancel_runs
 from tallystick_node.core.workflows.queues import (
     end_run,
+    is_done,
     is_planned,
     make_due,
     release,
@@ -168,6 +169,7 @@ class SuspendRun:
         wake_unix_ms: the earliest time that it waits for, or `NEVER`.
         questions, runs: the ids of its questions, and the numbers of the runs that it waits for.
         knows_cancel: its code has been given the cancel. Otherwise a cancel makes it due at once.
+        ends: so many of `runs` must end to wake it; 0 means 1. With `wakes_on_failure`, one without a result is enough.
     """
 
     time_unix_ms: int
@@ -180,11 +182,14 @@ class SuspendRun:
     runs: tuple[int, ...] = ()
     knows_cancel: bool = False
     actor: str = ""
+    ends: int = 0
+    wakes_on_failure: bool = False
 
     def check(self) -> None:
         check_agent(self.target)
         check_numbers(number=self.number, wake_unix_ms=self.wake_unix_ms, runs=max(self.runs, default=0))
         checks.check_count("waits", len(self.questions) + len(self.runs), limits.RUN_CALLS)
+        checks.check_count("ends", self.ends, len(set(self.runs)))
         for question in self.questions:
             check_label("question", question)
         checks.check_actor(self.actor)
@@ -437,11 +442,19 @@ def suspend(tables: Tables, command: SuspendRun) -> Applied:
     times = [each for each in (command.wake_unix_ms, 0 if run.cancel else run.deadline_unix_ms) if each != NEVER]
     due_unix_ms = min(times, default=NEVER)
     has_new_cancel = run.cancel and not command.knows_cancel
-    if has_new_cancel or NEVER < due_unix_ms <= now or any(_is_over(tables, run.namespace, each) for each in waits):
+    over = {each for each in waits if _is_over(tables, run.namespace, each)}
+    ends_left = max(1, command.ends) - len(over)
+    is_woken = ends_left <= 0 or any(
+        kind is not WaitKind.RUN or (command.wakes_on_failure and not is_done(tables, run.namespace, int(name)))
+        for kind, name in sorted(over)
+    )
+    if has_new_cancel or NEVER < due_unix_ms <= now or is_woken:
         run = run._replace(status=RunStatus.QUEUED, due_unix_ms=now)
     else:
         run = run._replace(status=RunStatus.WAITING, due_unix_ms=due_unix_ms, has_timer=True)
-        tables.workflows.save_waits(run, waits)
+        tables.workflows.save_waits(run, [each for each in waits if each not in over])
+        mark = (ends_left, int(command.wakes_on_failure)) if ends_left > 1 else ()
+        tables.workflows.save_mark(run, Mark.ENDS_LEFT, mark)
     tables.workflows.save_run(run._replace(ready_unix_ms=run.due_unix_ms))  # It has the turn, and its lease ends now.
     return _result(tables, run, release(tables, run, now, command.actor))
 

@@ -542,6 +542,9 @@ class SqlWorkflowTables:
         for kind, name in waits:
             self._put("run_waits", (run.number, int(kind), name, run.namespace))
 
+    def remove_wait(self, number: int, wait: Wait) -> None:
+        self._delete("run_waits", "run = ? AND kind = ? AND name = ?", number, int(wait.kind), wait.name)
+
     def waiting_for(self, namespace: str, wait: Wait, limit: int) -> Sequence[RunRecord]:
         numbers = "SELECT run FROM run_waits WHERE namespace = ? AND kind = ? AND name = ? ORDER BY run LIMIT ?"
         return self._runs(f"WHERE number IN ({numbers}) ORDER BY number", namespace, int(wait.kind), wait.name, limit)

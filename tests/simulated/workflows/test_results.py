@@ -1,0 +1,109 @@
+"""`agent.results` behaves like `gather`, and wakes the parent once."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tests.simulated.workflows.harness import happened, has_status, simulated
+
+pytestmark = pytest.mark.slow
+
+
+@tallystick.workflow
+async def child(agent, seconds, result):
+    await agent.sleep(seconds)
+    if result == "bad" and "repaired" not in happened:
+        raise ValueError(f"no good after {seconds}")
+    return {"large": "x" * 300_000, "tuple": (1, {2})}.get(result, result)
+
+
+async def started(agent, plans):
+    happened.append("executed")
+    return [await agent.client.agent(f"child/{at}").start(child, *plan, id="r") for at, plan in enumerate(plans)]
+
+
+@tallystick.workflow
+async def lead(agent, plans, **options):
+    results = await agent.results(await started(agent, plans), **options)
+    happened.append([repr(each)[:40] for each in results])
+    await agent.sleep(10)
+    return len(results)
+
+
+@simulated()
+async def test_the_parent_wakes_once_and_a_replay_gets_the_same(cluster, client):
+    plans = [(20, "tuple"), (0, None), (10, "bad"), (15, "large"), (0.5, 5)]
+    async with client.worker(lead, child):
+        assert await (await client.agent("lead").start(lead, plans, return_exceptions=True)).result() == 5
+        single = await (await client.agent("single").start(child, 0, "tuple")).result()
+    got = [repr(single), "None", "ValueError('no good after 10')", "'" + "x" * 39, "5"]
+    assert happened == ["executed", "executed", got, "executed", got]
+
+
+@pytest.mark.parametrize("seconds", [0.2, 10])
+@simulated()
+async def test_the_first_error_comes_at_once_and_a_retry_repeats_its_child(cluster, client, seconds):
+    async with client.worker(lead, child):
+        run = await client.agent("lead").start(lead, [(30, 0), (seconds, "bad"), (0, 2)])
+        with pytest.raises(ValueError, match="no good"):
+            await run.result(timeout_s=seconds + 1)
+        happened.append("repaired")
+        await run.retry()
+        assert await run.result() == 3
+    assert happened[-1] == ["0", "'bad'", "2"]
+
+
+@pytest.mark.parametrize("end", ["cancel the parent", "delete a child"])
+@simulated()
+async def test_other_ends_wake_the_parent_too(cluster, client, end):
+    async with client.worker(lead, child):
+        run = await client.agent("lead").start(lead, [(600, 0)] * 3)
+        await has_status(run, "waiting")
+        await has_status(client.agent("child/1").get_run("r"), "waiting")
+        await (run.cancel() if "cancel" in end else client.agent("child/1").delete())
+        with pytest.raises(tallystick.RunCancelled if "cancel" in end else tallystick.NotFound):
+            await run.result(timeout_s=5)
+
+
+@tallystick.workflow
+async def two_teams(agent):
+    children = await started(agent, [(600, 0), (5, 1), (600, 2), (10, 3), (15, 4)])
+    assert await agent.results([]) == []
+    return await agent.first(slow=agent.results(children[:3]), fast=agent.results(children[3:] * 2))
+
+
+@simulated()
+async def test_a_large_team_does_not_delay_a_small_one(cluster, client):
+    async with client.worker(two_teams, child):
+        assert list(await (await client.agent("lead").start(two_teams)).result(timeout_s=17)) == ["fast", [3, 4, 3, 4]]
+
+
+@tallystick.workflow
+async def gathering(agent):
+    return await asyncio.gather(*(each.result() for each in await started(agent, [(10, 0), *[(600, 1)] * 5])))
+
+
+@simulated()
+async def test_a_replay_of_gather_reads_all_children_in_one_call(cluster, client, called):
+    async with client.worker(gathering, child):
+        await client.agent("lead").start(gathering)
+        await asyncio.sleep(8)
+        called.clear()
+        await asyncio.sleep(8)
+    assert happened == ["executed"] * 2
+    assert called["GetRuns"] == 1 and called["GetRun"] < 5
+
+
+@simulated()
+async def test_it_works_outside_a_workflow(cluster, client):
+    agent = client.agent("lead")
+    async with client.worker(child):
+        children = await started(agent, [(1, 0), (0, "bad")])
+        with pytest.raises(ValueError, match="no good"):
+            await agent.results(children)
+        assert list(map(str, await agent.results(children, return_exceptions=True))) == ["0", "no good after 0"]
+    with pytest.raises(tallystick.Invalid, match="takes the runs"):
+        await agent.results(["child/0"])
