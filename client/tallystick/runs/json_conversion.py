@@ -30,7 +30,7 @@ from tallystick._model.shaped import Shape, Shaped, with_shape, without_shape
 from tallystick._util.signatures import annotation, field_annotations
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.losses import SCALARS, Loss, first_loss, first_lost_key
-from tallystick.runs.shapes import Shapes, lost_object
+from tallystick.runs.shapes import Shapes, lost_objects
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -137,7 +137,7 @@ class Types:
             return self._from_json.convert(wanted, plain) if checks_json else plain
         restored = self.shapes.restore(wanted, plain, shape)
         if "has_classes" in shape:
-            self._log(name, lost_object(restored, shape))
+            self._log(name, next(lost_objects(restored, shape), None))
         return restored
 
     def fit(self, name: str, value: JSON, text: str | None) -> object:
@@ -208,8 +208,8 @@ def reader(what: str, as_type: object) -> Callable[[JSON], Any]:
             return types.validate(what, stored, checks_json=True)
         except ValueError as error:
             raise Invalid(
-                f"{what} does not fit the type in `as_type`{types.unfit_fields(what, error)}. Catch this error to go "
-                "on without it, or pass a type that it fits",
+                f"{what} does not fit the type in `as_type`{types.unfit_fields(what, error)}. Catch this error to "
+                "continue without it, or pass a type that it fits",
                 reason=Reason.SCHEMA_VIOLATION,
             ) from None
 

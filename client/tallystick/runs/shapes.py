@@ -73,23 +73,29 @@ class Shapes:
                     yield each, inner
 
         if any(changed()) and not self._skip_validators(value, shape, objects, lambda: not any(changed())):
-            for each, inner in changed():  # Only the annotation has the types of a generic class's fields.
-                inner["changed"] = not getattr(type(each), "__parameters__", ())
+            is_built = _has_as_is(shape)
+            for each, inner in changed():  # Validation by the annotation restores the fields of a generic class.
+                inner["changed"] = is_built or not (_is_generic(each) and _has_only_fields(each))
         return shape
 
     def restore(self, wanted: object, value: JSON, shape: Shape) -> object:
         """Return JSON as a type. Raises `ValueError` if it doesn't fit."""
-        if "has_classes" in shape:
-            with suppress(ValueError):  # A base class may refuse the fields of its subclass.
-                if not _has_as_is(shape) and not lost_object(valid := self._validate(wanted, value), shape):
-                    return _marked(valid, shape)
-            try:
-                if (built := self._with_objects((wanted,), value, shape)) != value:
-                    return _marked(self._assemble(wanted, built), shape)
-            except ValueError:  # Validation converts more, such as the text of a number.
-                if _has_as_is(shape):
-                    raise
-        return _marked(self._validate(wanted, value), shape)
+        if "has_classes" in shape and _has_as_is(shape):
+            return _marked(self._built(wanted, value, shape), shape)
+        try:
+            valid = self._validate(wanted, value)
+        except ValueError:  # A base class may refuse the fields of its subclass.
+            if _class_names(shape) <= {kind.__name__ for kind in _classes_in(wanted, {})}:
+                raise
+            valid = self._built(wanted, value, shape)
+        if "has_classes" in shape and not _has_same_classes(valid, shape):
+            with suppress(ValueError):  # Validation converts more, such as the text of a number.
+                valid = self._built(wanted, value, shape)
+        return _marked(valid, shape)
+
+    def _built(self, wanted: object, value: JSON, shape: Shape) -> object:
+        built = self._with_objects((wanted,), value, shape)
+        return self._validate(wanted, value) if built == value else self._assemble(wanted, built)
 
     def _returns(self, wanted: object, value: object, stored: JSON, shape: Shape) -> bool:
         with suppress(Exception):  # Validators may raise anything, and may change the JSON that they get.
@@ -185,12 +191,17 @@ class Shapes:
         return kind.model_construct(**extra | fields)
 
 
-def lost_object(restored: object, shape: Shape) -> Loss | None:
-    """Return the first object that a shape says was different, or of another class."""
-    name = type(restored).__name__
-    if shape.get("changed") or shape.get("class", name).partition("[")[0] != name.partition("[")[0]:
-        return Loss(shape["class"], name)
-    return next(filter(None, (lost_object(part, inner) for _, part, inner in _with_shapes(restored, shape))), None)
+def lost_objects(restored: object, shape: Shape) -> Iterator[Loss]:
+    """Yield the objects that a shape says were different, or of another class."""
+    name = type(restored).__name__.partition("[")[0]
+    if (given := shape.get("class", name).partition("[")[0]) != name or shape.get("changed"):
+        yield Loss(given, name)
+    for _, part, inner in _with_shapes(restored, shape):
+        yield from lost_objects(part, inner)
+
+
+def _has_same_classes(restored: object, shape: Shape) -> bool:
+    return all(each.given == each.restored for each in lost_objects(restored, shape))
 
 
 def _describe(value: Any, objects: _Objects, outer: tuple[int, ...] = ()) -> Shape:
@@ -241,10 +252,21 @@ def _with_shapes(value: object, shape: Shape) -> list[tuple[Any, object, Shape]]
     return [(key, parts[key], inner) for key, inner in shapes.items() if inner and key in parts]
 
 
-def _outermost(value: object, shape: Shape) -> _Objects:
+def _outermost(value: object, shape: Shape) -> Iterator[tuple[object, Shape]]:
+    """Yield the objects whose types no class around them declares."""
     if "class" in shape:
-        return [(value, shape)]
-    return [each for _, part, inner in _with_shapes(value, shape) for each in _outermost(part, inner)]
+        yield value, shape
+    if "class" not in shape or _is_generic(value):
+        for _, part, inner in _with_shapes(value, shape):
+            yield from _outermost(part, inner)
+
+
+def _is_generic(value: object) -> bool:
+    return bool(getattr(type(value), "__parameters__", ()))
+
+
+def _class_names(shape: Shape) -> set[str]:
+    return {shape["class"]} if "class" in shape else set().union(*map(_class_names, shape.get("items", ())))
 
 
 def _has_as_is(shape: Shape) -> bool:

@@ -95,14 +95,14 @@ class StepState:
         return after
 
 
-def _without_unset(state: Any, whole: Any, given: Any) -> Any:
+def _without_unset(state: Any, whole: Any, given: Any) -> JSON:
     """Return a state without the keys that `whole` has and `given` lacks, so that they are still unset when read."""
     if whole != given and isinstance(state, dict) and isinstance(whole, dict) and isinstance(given, dict):
         kept = (key for key in state if key in given or whole.get(key, True) is not None)
         return {key: _without_unset(state[key], whole.get(key), given.get(key)) for key in kept}
     if whole != given and all(isinstance(each, list) and len(each) == len(state) for each in (state, whole, given)):
         return list(map(_without_unset, state, whole, given))
-    return state
+    return cast("JSON", state)
 
 
 def _typed(stored: JSON, types: Types) -> object:

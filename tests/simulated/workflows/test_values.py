@@ -7,23 +7,25 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
-from typing import Any, Literal
+from typing import Annotated, Any, Generic, Literal
 from uuid import UUID
 
 import pytest
-from pydantic import BaseModel, PositiveInt, SecretStr
+from pydantic import BaseModel, Field, PositiveInt, SecretStr
 from typing_extensions import TypedDict
 
 import tallystick
 from tallystick import Invalid, ops
-from tallystick.runs.json_conversion import reader
+from tallystick._model.conversion import to_json
+from tallystick._model.shaped import Shaped
+from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.previews import error_line
 from tallystick.workflows.arguments import Input
 from tallystick_node.cli.json_input import read_argument
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.versions import Since
 from tests.simulated.workflows.harness import happened, has_status, simulated
-from tests.support.typed_values import BERLIN, NEWER, NOON, Box, Change, Choice, Move, Order, Price, types_of
+from tests.support.typed_values import BERLIN, NEWER, NOON, Box, Change, Choice, Move, Order, Price, T, types_of
 
 Things = tuple[Change, Price, Order, Choice, datetime, str]
 
@@ -264,6 +266,29 @@ async def test_what_arrives_changed_is_logged_on_every_route(cluster, client, ca
         await run.result()
     routes = ["result", "'state'", "'direct'", "'named'", "a message", "an answer"]
     assert [each for each in routes if f"{each} has a value of type" in caplog.text] == routes
+
+
+def test_an_object_that_cannot_be_restored_still_meets_the_rules_of_its_annotation():
+    types = types_of(Annotated[list[Tally], Field(min_length=2)])
+    with pytest.raises(ValueError, match="at least 2"):
+        types.validate("value", Shaped([{}], types.shapes.shape_of([counted()])))
+
+
+class Event(BaseModel, extra="forbid"): ...
+
+
+class Paid(Event):
+    cents: int
+
+
+@dataclass
+class Envelope(Generic[T]):
+    content: T
+
+
+@pytest.mark.parametrize(("wanted", "value"), [(Event, Paid(cents=1)), (Envelope[Price], Envelope(Price(value=5)))])
+def test_a_sender_need_not_know_the_annotation(wanted, value):
+    assert reader("a message", wanted)(Shaped(to_json(value), sent_shape(value))) == value
 
 
 class Chat(BaseModel):
