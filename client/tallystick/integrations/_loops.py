@@ -11,15 +11,17 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias, TypedDict, cast
+from weakref import WeakSet
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
+from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.retry import ATTEMPTS, Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import step_function
-from tallystick.workflows.emit import usage
+from tallystick.workflows.emit import emit, usage
 
 Price: TypeAlias = Mapping[str, float] | Callable[[str, int, int], float]
 """The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars for one call
@@ -27,6 +29,9 @@ from the model's name and those two counts."""
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 
+_EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
+
+SCOPES_WITH_LOOPS: Final[WeakSet[Scope]] = WeakSet()
 _open_loops: Final[set[tuple[Scope, str]]] = set()
 
 
@@ -97,6 +102,18 @@ class Loop:
         step = replace(_STEP, label=label, name=label, retry=retry)
         return await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
 
+    def has_begun(self, label: str, place: JSON) -> bool:
+        """Return whether an earlier execution has stored this call, with or without its result."""
+        scope = _scope()
+        digest = call_digest(label, scope.inside, {"loop": self.id, "place": place})
+        return call_name(scope.run.name, label, digest, 1) in scope.run.replay.stored.by_name
+
+    def emit(self, text: str) -> None:
+        """Add a model's text to the run's output, unless this is a subagent, which writes for another model."""
+        if FRAMEWORK_LOOPS.get()[:1] == (self,):
+            for start in range(0, len(text), _EMITTED_CHARS):
+                emit(text[start : start + _EMITTED_CHARS])
+
     async def approve(self, place: JSON, tool: str, arguments: JSON) -> bool:
         """Ask a person whether a tool may be called. The step around the question ties its answer to this place."""
 
@@ -124,9 +141,10 @@ def open_loop(name: str, key: str | int | None = None, how: str = "key=...") -> 
         raise Invalid(
             f"agent {name!r} is run {'twice at the same time' if overlaps else 'after a call of done()'}, so a replay "
             f"could swap its results. Give each of its runs a different key, with {how}",
-            metadata={"field": "key"},
+            metadata={"field": "key", "loop": name},
         )
     loop, around = Loop(name, [name, key, scope.counts.next(digest)]), FRAMEWORK_LOOPS.get()
+    SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))
     FRAMEWORK_LOOPS.set((*around, loop))
     try:
@@ -134,6 +152,11 @@ def open_loop(name: str, key: str | int | None = None, how: str = "key=...") -> 
     finally:
         _open_loops.remove((scope, digest))
         FRAMEWORK_LOOPS.set(around)  # A token would be refused if the garbage collector closes the coroutine.
+
+
+def unsupported(name: str, what: str, remedy: str) -> Invalid:
+    """Return the error for something whose work a replay would repeat."""
+    return Invalid(f"agent {name!r} cannot be made durable with {what}. {remedy}", metadata={"loop": name})
 
 
 def _scope() -> Scope:

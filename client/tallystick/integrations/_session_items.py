@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from tallystick import ops
 from tallystick._model.json import JSON, dumps, pointer
 from tallystick._model.log import Operation
-from tallystick.errors import NotFound, QuotaExceeded, Reason
+from tallystick.errors import NotFound, QuotaExceeded, Reason, Refused
 from tallystick.integrations._attempts import read_and_write
 from tallystick.integrations._values import pack, pack_all, payloads_of, unpack, unpack_all
 
@@ -70,13 +70,19 @@ async def newest(client: Client, entries: Sequence[Any], blocks: Sequence[Any], 
     return await unpack_all(client, stored[-limit:] if limit else stored)
 
 
-async def add(client: Client, name: str, items: Sequence[object], more: Sequence[Operation]) -> None:
+async def add(
+    client: Client, name: str, items: Sequence[object], more: Sequence[Operation], key: str | None = None
+) -> None:
     """Append items in one mutation, with further operations."""
     appends = [ops.append("/items", tagged(item)) for item in await pack_all(client, items, total_bytes=_TOTAL_BYTES)]
-    await append(client, name, [*appends, ops.increment("/count", len(appends)), *more])
+    try:
+        await append(client, name, [*appends, ops.increment("/count", len(appends)), *more], key)
+    except Refused as error:
+        if error.reason is not Reason.KEY_REUSED:  # The earlier write had other tags.
+            raise
 
 
-async def append(client: Client, name: str, operations: Sequence[Operation]) -> None:
+async def append(client: Client, name: str, operations: Sequence[Operation], key: str | None = None) -> None:
     """Append a mutation. If the state is full, move items to blocks first.
 
     Raises:
@@ -85,7 +91,7 @@ async def append(client: Client, name: str, operations: Sequence[Operation]) -> 
 
     async def attempt() -> bool:
         try:
-            await client.agent(name).append(*operations)
+            await client.agent(name).append(*operations, idempotency_key=key)
         except QuotaExceeded as error:
             if error.reason is not Reason.STATE_QUOTA or not await _make_room(client, name):
                 raise

@@ -1,7 +1,11 @@
+import pydantic_ai
 import pytest
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore
+
+HAS_ADAPTER = tuple(map(int, pydantic_ai.__version__.split(".")[:2])) >= (2, 82)
+collect_ignore_glob = [] if HAS_ADAPTER else ["test_durable*.py"]
 
 
 @pytest.fixture

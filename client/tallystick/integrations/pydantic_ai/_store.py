@@ -11,12 +11,15 @@ from __future__ import annotations
 
 import dataclasses
 import secrets
-from collections.abc import Callable, Coroutine, Sequence
-from contextlib import aclosing
+import uuid
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import aclosing, contextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import pydantic
+from pydantic_ai import AgentRunResult, Conversation
 from pydantic_ai.conversation_store import (
     ConversationConflict,
     ConversationDetails,
@@ -33,8 +36,10 @@ from tallystick._model.names import NAME_CHARS, quote
 from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.integrations._attempts import read_and_write
 from tallystick.integrations._connection import Connected, Connection, Store
+from tallystick.integrations._loops import SCOPES_WITH_LOOPS
 from tallystick.integrations._values import pack, unpack, unpack_all
 from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row
+from tallystick.runs.scope import CURRENT, Scope, outside_runs
 
 T = TypeVar("T")
 
@@ -45,6 +50,9 @@ _RECORDS: Final = pydantic.TypeAdapter(
 )
 _RANDOM_CHARS: Final = 24
 _NO_SCOPE: Final = "0@none"  # `quote` makes this of no text
+_READ, _SAVE = "conversation/read", "conversation/save"
+_TO_RECORD: Final[ContextVar[dict[str, Scope]]] = ContextVar("tallystick_conversation_calls")
+"""The calls that the current `load` or `save` has yet to record in a run."""
 
 
 class _Head(NamedTuple):
@@ -78,10 +86,33 @@ class TallystickConversationStore(Connected, ConversationStore):
         self._records = prefix + "records/"
         self._histories = Histories(self._conversations)
 
+    async def load(self, conversation_id: str, **options: Any) -> Conversation | None:
+        """Return a conversation, or None. The replay of a workflow gets it as it was the first time."""
+        with _recording():
+            return await super().load(conversation_id, **options)
+
+    async def save(self, conversation: Conversation | AgentRunResult[Any], **options: Any) -> list[ConversationEntry]:
+        """Store the new messages, and return their entries. The replay of a workflow doesn't store them again.
+
+        Raises:
+            ConversationConflict: the conversation was saved or deleted since it was loaded.
+        """
+        with _recording():
+            return await super().save(conversation, **options)
+
     async def read_record(self, conversation_id: str) -> ConversationRecord | None:
         """Return the record of a conversation; None if there is none."""
-        head = await self._connection.call(partial(self._head, conversation_id))
-        return head.record if head else None
+        if (scope := _TO_RECORD.get({}).pop(_READ, None)) is None:
+            head = await self._connection.call(partial(self._head, conversation_id))
+            return head.record if head else None
+
+        async def read(_key: str) -> JSON:
+            return _dump(record) if (record := await self.read_record(conversation_id)) else None
+
+        if (text := await scope.run.record(scope, _READ, self._name(conversation_id), read)) is None:
+            return None
+        self._remember(record := _load(text))
+        return record
 
     async def read_records(self, *, scope: str | None = None, limit: int | None = None) -> list[ConversationRecord]:
         """Return the records of a scope, or all, most recently saved first; at most `limit`."""
@@ -128,8 +159,25 @@ class TallystickConversationStore(Connected, ConversationStore):
                 history continues from an entry that no conversation has any more.
             QuotaExceeded: the conversation has 16 MiB, not counting saves above 64 KiB.
         """
-        rows = [to_row(entry) for entry in new_entries]
-        await self._change(record.conversation_id, partial(self._write_record, record, rows, expected_revision))
+        if (scope := _TO_RECORD.get({}).pop(_SAVE, None)) is None:
+            rows = [to_row(entry) for entry in new_entries]
+            await self._change(record.conversation_id, partial(self._write_record, record, rows, expected_revision))
+            return
+        name = self._name(record.conversation_id)
+
+        async def is_written(client: Client) -> bool:
+            if new_entries:
+                return await has_entry(client, name, new_entries[0].id)
+            head = await self._head(record.conversation_id, client)
+            return head is not None and head.record.revision == record.revision
+
+        async def write(key: str) -> JSON:
+            _derive_ids(key, record, new_entries)
+            if not await self._connection.call(is_written):
+                await self.write_record(record, new_entries=new_entries, expected_revision=expected_revision)
+            return key
+
+        _derive_ids(str(await scope.run.record(scope, _SAVE, name, write)), record, new_entries)
 
     async def write_details(
         self,
@@ -261,6 +309,34 @@ class TallystickConversationStore(Connected, ConversationStore):
                     team.agent(head.listed_as).delete()
             conversation = team.agent(self._name(record.conversation_id), expected_seq=head.seq if head else 0)
             conversation.append(ops.set("/head", {"record": packed, "listed_as": listed_as}), *entries)
+
+
+@contextmanager
+def _recording() -> Iterator[None]:
+    """Record the read and the write in a workflow's own code. Elsewhere, record a write after a durable agent's run."""
+    scope, calls = CURRENT.get(), {}
+    if scope is not None and not scope.run.has_ended:
+        if scope.run.workflow and not scope.inside:
+            calls = {_READ: scope, _SAVE: scope}
+        elif scope in SCOPES_WITH_LOOPS and not scope.asked_done:  # After `done()`, a count identifies no save.
+            calls = {_SAVE: scope}
+    _TO_RECORD.set(calls)
+    try:
+        with outside_runs():
+            yield
+    finally:
+        calls.clear()
+
+
+def _derive_ids(key: str, record: ConversationRecord, entries: Sequence[ConversationEntry]) -> None:
+    """Replace the random ids of a save, in the objects that `save` goes on to use, by those of every execution."""
+    revision = uuid.uuid5(uuid.NAMESPACE_OID, key)
+    vars(record)["revision"] = str(revision)
+    for number, entry in enumerate(entries):
+        vars(entry).update(
+            id=str(uuid.uuid5(revision, str(number))), parent_id=record.head_id if number else entry.parent_id
+        )
+        vars(record)["head_id"] = entry.id
 
 
 def _dump(record: ConversationRecord) -> str:

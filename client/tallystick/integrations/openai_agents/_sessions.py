@@ -1,4 +1,4 @@
-"""Sessions for the OpenAI Agents SDK. Needs the extra `openai-agents`. Each is one agent (`_session_items.py`)."""
+"""Sessions for the OpenAI Agents SDK. Each is one agent (`_session_items.py`)."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Final, cast
 from uuid import UUID
+
+from agents import TResponseInputItem
+from agents.memory import SessionSettings, await_session_mutation, coerce_session_settings, resolve_session_limit
 
 from tallystick import ops
 from tallystick._client import Client
@@ -19,13 +22,6 @@ from tallystick.integrations._attempts import read_and_write
 from tallystick.integrations._connection import Connected, Connection, Done, Store
 from tallystick.integrations._session_items import read_parts, tagged
 from tallystick.integrations._values import pack, unpack
-from tallystick.integrations._versions import requires
-
-with requires("openai-agents", {"openai-agents": ("0.25.0", "0.28.0")}):
-    from agents import TResponseInputItem
-    from agents.memory import SessionSettings, await_session_mutation, coerce_session_settings, resolve_session_limit
-
-__all__ = ["TallystickSession", "TallystickSessions"]
 
 _PAGE: Final = 1000
 _CUT: Final = "@_"  # only in a name that `quote` has cut
@@ -147,15 +143,18 @@ class TallystickSession:
         items = await self._connection.call(lambda client: _session_items.get(client, self.agent_name, limit))
         return cast("list[TResponseInputItem]", items)
 
-    async def add_items(self, items: list[TResponseInputItem]) -> None:
+    async def add_items(self, items: list[TResponseInputItem], *, idempotency_key: str | None = None) -> None:
         """Append the items next to each other, all or none.
+
+        Args:
+            idempotency_key: nothing is added if one of the session's last 1,024 writes had this key.
 
         Raises:
             Invalid: an item is not JSON, or there are too many for one call; 4,000 always fit.
             QuotaExceeded: the session has about 100,000 items above 64 KiB, or 100 GiB of smaller ones.
         """
         if items:
-            await await_session_mutation(self._connection.call(partial(self._add_items, items)))
+            await await_session_mutation(self._connection.call(partial(self._add_items, items, idempotency_key)))
 
     async def pop_item(self) -> TResponseInputItem | None:
         """Remove and return the newest item; None if there is none. No two callers get the same one.
@@ -206,8 +205,8 @@ class TallystickSession:
     async def _id_operations(self, client: Client) -> list[Operation]:
         return [] if self._long_id is None else [ops.add("/id", await pack(client, self._long_id))]
 
-    async def _add_items(self, items: list[TResponseInputItem], client: Client) -> None:
-        await _session_items.add(client, self.agent_name, items, await self._id_operations(client))
+    async def _add_items(self, items: list[TResponseInputItem], key: str | None, client: Client) -> None:
+        await _session_items.add(client, self.agent_name, items, await self._id_operations(client), key)
 
     async def _pop_item(self, client: Client) -> TResponseInputItem | None:
         return cast("TResponseInputItem | None", await _session_items.pop(client, self.agent_name))

@@ -1,0 +1,246 @@
+"""Copies of the SDK's agents, models and tools whose calls are steps. They keep their classes, which the SDK checks."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import inspect
+import json
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import suppress
+from functools import partial
+from random import Random
+from typing import Any, Final, TypeVar, cast
+
+import agents
+import orjson
+from agents import Agent, FunctionTool, Model, ModelProvider, ModelResponse, Tool, ToolGuardrailFunctionOutput
+from agents.tool import (
+    invoke_function_tool,
+    maybe_invoke_function_tool_failure_error_function,
+    set_function_tool_failure_error_function,
+)
+from agents.tool_context import ToolContext
+from agents.usage import deserialize_usage, serialize_usage
+from openai.types.responses import Response, ResponseCompletedEvent
+from pydantic import TypeAdapter
+from pydantic_core import to_jsonable_python
+
+from tallystick._model.conversion import to_json
+from tallystick._model.json import JSON
+from tallystick.errors import Invalid
+from tallystick.integrations._loops import Loop, LoopOptions, unsupported
+from tallystick.workflows.values import Suspended
+
+T = TypeVar("T")
+
+_ORIGINAL: Final = "tallystick_original"
+_DECLINED: Final = "A person has declined this tool call."
+_LOCAL_TOOLS: Final = (agents.ComputerTool, agents.CustomTool, agents.ApplyPatchTool)
+_CONTENT: Final = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
+_REPLY_FIELDS: Final = ("request_id", "raw_usage", "end_turn", "checkpoint_reason")
+
+
+class DurableCopies:
+    """Makes the copies for one loop, and numbers its model calls across handoffs."""
+
+    def __init__(self, loop: Loop, options: LoopOptions, around: DurableCopies | None) -> None:
+        self.outermost: DurableCopies = around.outermost if around else self
+        self.task = asyncio.current_task()
+        self.suspension: Suspended | None = None
+        self.loop: Final = loop
+        self.options: Final = options
+        self.has_started = False
+        self._agents: dict[int, Agent[Any]] = {}
+        self._replies = 0
+        self._places: dict[str, JSON] = {}
+
+    def agent(self, given: Agent[Any]) -> Agent[Any]:
+        """Return the copy of an agent, which hands off to copies."""
+        agent = _original(given)
+
+        async def get_all_tools(run_context: Any) -> list[Tool]:  # It has those of MCP servers too.
+            return [self._tool(each, made) for each in await type(agent).get_all_tools(made, run_context)]
+
+        if id(agent) not in self._agents:
+            made = self._agents[id(agent)] = _copy(agent, model=self.model(agent.model), get_all_tools=get_all_tools)
+            made.handoffs = [self.agent(to) if isinstance(to, Agent) else self._handoff(to) for to in agent.handoffs]
+        return self._agents[id(agent)]
+
+    def provider(self, given: ModelProvider) -> ModelProvider:
+        """Return a provider of copies of models."""
+        provider = _original(given)
+        return _copy(provider, get_model=lambda name: self.model(provider.get_model(name)), aclose=provider.aclose)
+
+    def model(self, given: str | Model | None) -> str | Model | None:
+        """Return the copy of a model. A name is left to the provider."""
+        if given is None or isinstance(given, str):
+            return given
+        model = _original(given)
+        return _copy(model, get_response=partial(self._respond, model), stream_response=partial(self._stream, model))
+
+    def _handoff(self, handoff: agents.Handoff[Any, Any]) -> agents.Handoff[Any, Any]:
+        async def invoke(context: Any, arguments: str) -> Agent[Any]:
+            return self.agent(await handoff.on_invoke_handoff(context, arguments))
+
+        return _copy(handoff, on_invoke_handoff=invoke)
+
+    # Model calls. Both kinds store the same, so a deploy may change from one to the other.
+
+    async def _respond(self, model: Model, *args: Any, **kwargs: Any) -> ModelResponse:
+        async def request() -> ModelResponse:
+            reply = await model.get_response(*args, **kwargs)
+            self.loop.emit(Response.model_construct(output=reply.output).output_text)
+            return reply
+
+        return await self._reply(model, request)
+
+    async def _stream(self, model: Model, *args: Any, **kwargs: Any) -> AsyncIterator[ResponseCompletedEvent]:
+        async def request() -> ModelResponse:
+            response, items, kind = None, [], "no event"
+            async for event in model.stream_response(*args, **kwargs):
+                kind = event.type
+                if event.type == "response.output_text.delta":
+                    self.loop.emit(event.delta)
+                elif event.type == "response.output_item.done":
+                    items.append(event.item)
+                elif event.type == "response.completed":
+                    response = event.response
+            if response is None:
+                raise agents.ModelBehaviorError(f"the model's stream ended with {kind}, and has no complete response")
+            usage = deserialize_usage({"requests": 1, **(response.usage.model_dump() if response.usage else {})})
+            reply = ModelResponse(response.output or items, usage, response.id)
+            if hasattr(reply, "end_turn"):  # Newer SDKs let a model go on after a message.
+                reply.end_turn = getattr(response, "end_turn", None)
+            return reply
+
+        reply = await self._reply(model, request)
+        response = Response.model_construct(id=reply.response_id, output=reply.output, usage=vars(reply.usage))
+        event = ResponseCompletedEvent(type="response.completed", response=response, sequence_number=0)
+        goes_on = getattr(reply, "end_turn", None) is False
+        yield cast("Any", model).with_turn_decision(event, end_turn=False) if goes_on else event
+
+    async def _reply(self, model: Model, request: Any) -> ModelResponse:
+        async def attempt() -> object:
+            reply = await request()
+            self.options.report(str(getattr(model, "model", "")), reply.usage.input_tokens, reply.usage.output_tokens)
+            output = [each.to_dict(mode="json", warnings=False) for each in reply.output]
+            more = {name: value for name in _REPLY_FIELDS if (value := getattr(reply, name, None)) is not None}
+            return {"output": output, "usage": serialize_usage(reply.usage), "response_id": reply.response_id, **more}
+
+        stored = await self.loop.call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
+        self._replies += 1
+        for position, item in enumerate(stored["output"]):
+            self._places[item.get("call_id") or item.get("id")] = [self._replies, position]
+        output = Response.model_construct(output=stored["output"]).output  # As OpenAI's client, it validates nothing.
+        return ModelResponse(**{**stored, "output": output, "usage": deserialize_usage(stored["usage"])})
+
+    # Tool calls
+
+    def _tool(self, tool: Tool, agent: Agent[Any]) -> Tool:
+        if isinstance(tool, _LOCAL_TOOLS) or getattr(tool, "executor", None) is not None:
+            raise unsupported(agent.name, f"a {type(tool).__name__}", "Give it a function tool instead")
+        if isinstance(tool, agents.HostedMCPTool) and tool.on_approval_request is None:
+            return _copy(tool, on_approval_request=self._approve_hosted)
+        if not isinstance(tool, FunctionTool):
+            return tool
+        # Unlike an interruption, a guardrail can wait for the person in the middle of a stream or of a subagent.
+        approval: Any = agents.ToolInputGuardrail(partial(self._approve, tool), name="approval")
+        return _copy(
+            tool,
+            on_invoke_tool=partial(self._invoke, tool, agent.output_type),
+            tool_input_guardrails=[approval, *(tool.tool_input_guardrails or ())],
+            needs_approval=False,
+            timeout_seconds=None,  # It applies within the step, so that a timeout is stored too.
+        )
+
+    async def _invoke(self, tool: FunctionTool, final_type: Any, context: ToolContext[Any], arguments: str) -> object:
+        retry, failed = self.options.tool, 0
+
+        async def on_error(context: Any, error: Exception) -> Any:
+            """Let the step see an error that it retries. The model gets only the last one."""
+            nonlocal failed
+            failed += 1
+            is_of_adapter = isinstance(error, Invalid) and "loop" in error.metadata
+            if is_of_adapter or retry.pause_s(error, failed, Random(0)) is not None:
+                raise error
+            return await maybe_invoke_function_tool_failure_error_function(
+                function_tool=tool, context=context, error=error
+            )
+
+        async def attempt() -> object:
+            watched = set_function_tool_failure_error_function(copy.copy(tool), on_error)
+            output = await invoke_function_tool(function_tool=watched, context=context, arguments=arguments)
+            if type(output) is final_type:  # It may become the agent's final output.
+                return {"final": to_jsonable_python(output)}
+            is_for_code = tool.output_json_schema is not None or "programmatic" in (tool.allowed_callers or ())
+            return {"output": to_jsonable_python(output) if is_for_code else _for_model(output)}
+
+        place = self._places[context.tool_call_id]
+        stored = await self._in_tool(self.loop.call(f"tool/{tool.name}", place, attempt, retry, may_suspend=True))
+        if "final" in stored:
+            return TypeAdapter(final_type or Any).validate_json(json.dumps(stored["final"]))
+        return stored["output"]
+
+    async def _approve(self, tool: FunctionTool, data: agents.ToolInputGuardrailData) -> ToolGuardrailFunctionOutput:
+        loop, place, arguments = self.loop, self._places[data.context.tool_call_id], data.context.tool_arguments
+        asks = loop.has_begun(f"approval/{tool.name}", place) or (
+            not loop.has_begun(f"tool/{tool.name}", place) and await _needs_approval(tool, data.context)
+        )
+        if asks and not await self._in_tool(loop.approve(place, tool.name, _parsed(arguments))):
+            return ToolGuardrailFunctionOutput.reject_content(_DECLINED)
+        return ToolGuardrailFunctionOutput.allow()
+
+    async def _in_tool(self, call: Awaitable[T]) -> T:
+        """End the loop by a cancel if the run is suspended, since the SDK would log that as a tool's fatal error."""
+        try:
+            return await call
+        except Suspended as suspension:
+            self.outermost.suspension = suspension
+            if (task := self.outermost.task) is not None and not task.cancelling():
+                task.cancel()
+            raise asyncio.CancelledError from None
+
+    async def _approve_hosted(self, request: agents.MCPToolApprovalRequest) -> agents.MCPToolApprovalFunctionResult:
+        call = request.data
+        return {"approve": await self.loop.approve(self._places[call.id], call.name, _parsed(call.arguments))}
+
+
+async def _needs_approval(tool: FunctionTool, context: ToolContext[Any]) -> bool:
+    """As in the SDK, a function decides only if it sees the very arguments that the tool would get."""
+    if not callable(tool.needs_approval):
+        return tool.needs_approval is not False
+    if not isinstance(arguments := _parsed(context.tool_arguments), dict):
+        return True
+    prepare = getattr(tool.on_invoke_tool, "prepare_arguments", None)
+    if prepare and (prepared := prepare(context.tool_arguments, tool.name)) and not prepared.unchanged:
+        return True
+    needs = tool.needs_approval(context, arguments, context.tool_call_id)
+    return bool(await needs if inspect.isawaitable(needs) else needs)
+
+
+def _parsed(arguments: str) -> JSON:
+    with suppress(ValueError):
+        return cast("JSON", orjson.loads(arguments or "{}"))
+    return arguments
+
+
+def _for_model(output: object) -> object:
+    """Return JSON for which the SDK shows the model the same as for a tool's output."""
+    if any(isinstance(each, _CONTENT) for each in (output if isinstance(output, list | tuple) else [output])):
+        return to_jsonable_python(output, exclude_none=True, fallback=str)
+    with suppress(Invalid):
+        if str(plain := to_json(output)) == str(output):
+            return plain
+    return str(output)
+
+
+def _copy(original: T, **attributes: object) -> T:
+    made = copy.copy(original)
+    vars(made).update(attributes, **{_ORIGINAL: original})
+    return made
+
+
+def _original(given: T) -> T:
+    """A subagent inherits copies in its `run_config`, and a later turn may begin with `last_agent`."""
+    return cast("T", vars(given).get(_ORIGINAL, given))

@@ -1,0 +1,181 @@
+"""`run_agent` and `run_agent_streamed`, which let the SDK's runner work with durable copies of the agents."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextvars import ContextVar, copy_context
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from agents import Agent, RunConfig, Runner, RunResult, RunResultStreaming, RunState, StreamEvent, TResponseInputItem
+from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
+
+from tallystick.integrations._loops import LoopOptions, Price, StepOptions, open_loop, unsupported
+from tallystick.integrations.openai_agents._copies import DurableCopies
+from tallystick.integrations.openai_agents._turn_session import TurnSession
+from tallystick.workflows.current_run import current_run
+
+ResultT = TypeVar("ResultT", RunResult, RunResultStreaming)
+
+_AROUND: Final[ContextVar[DurableCopies | None]] = ContextVar("tallystick_openai_loop", default=None)
+
+
+async def run_agent(
+    starting_agent: Agent[Any],
+    input: str | list[TResponseInputItem],  # noqa: A002 - as in `Runner.run`
+    *,
+    key: str | int | None = None,
+    model_calls: StepOptions | None = None,
+    tool_calls: StepOptions | None = None,
+    price: Price | None = None,
+    **options: Any,
+) -> RunResult:
+    """Do what `Runner.run` does, and in a workflow store each model call and tool call, so that none is repeated.
+
+    A tool's `needs_approval` becomes a question to a person, and the session gets the turn's items once, at its end.
+    Outside a run, this is just `Runner.run`.
+
+    Example:
+        @tallystick.workflow
+        async def turn(agent, text):
+            return (await run_agent(bot, text, session=sessions.session(agent.name))).final_output
+
+    Args:
+        key: Distinguishes calls for one agent that overlap.
+        model_calls: The `attempts`, `retry_on`, `backoff` and `timeout_s` of a model call, as for `tallystick.step`.
+        tool_calls: The same for a tool call, which gets one attempt by default.
+        price: The dollars for a million `input_tokens` and `output_tokens`, as a dict. You can also pass a function
+            that gets the model's name and those two counts, and returns the dollars for that call.
+        options: Those of `Runner.run`.
+
+    Raises:
+        Invalid: An option is wrong, calls overlap without a key, or the agent uses something that can't be stored.
+    """
+    return await _run(Runner.run, starting_agent, input, options, LoopOptions(model_calls, tool_calls, price), key)
+
+
+async def run_agent_streamed(
+    starting_agent: Agent[Any],
+    input: str | list[TResponseInputItem],  # noqa: A002 - as in `Runner.run`
+    *,
+    on_event: Callable[[StreamEvent], Awaitable[object]] | None = None,
+    key: str | int | None = None,
+    model_calls: StepOptions | None = None,
+    tool_calls: StepOptions | None = None,
+    price: Price | None = None,
+    **options: Any,
+) -> RunResultStreaming:
+    """Do the same as `run_agent`, but stream the model's tokens to the run's output. Return the finished result.
+
+    Args:
+        on_event: Is awaited for each event of `stream_events()`, also in a replay. In a run, the only raw event of a
+            model call is `response.completed`.
+    """
+
+    async def to_end(*args: Any, **kwargs: Any) -> RunResultStreaming:
+        result = Runner.run_streamed(*args, **kwargs)
+        try:
+            async for event in result.stream_events():
+                if on_event is not None:
+                    await on_event(event)
+        except BaseException:
+            result.cancel()
+            raise
+        if result.run_loop_task is not None:  # The stream hides what is no `Exception`, such as a suspension.
+            await result.run_loop_task
+        return result
+
+    return await _run(to_end, starting_agent, input, options, LoopOptions(model_calls, tool_calls, price), key)
+
+
+async def _run(
+    run: Callable[..., Awaitable[ResultT]],
+    agent: Agent[Any],
+    prompt: object,
+    options: dict[str, Any],
+    steps: LoopOptions,
+    key: str | int | None = None,
+) -> ResultT:
+    if current_run() is None:
+        return await run(agent, prompt, **options)
+    given = options.get("run_config") or {}
+    async with AsyncExitStack() as stack:
+        copies = stack.enter_context(_durable(agent, prompt, options, steps, key))
+        if isinstance(given, dict) and "model_provider" not in given:  # The SDK closes only one that it has made.
+            stack.push_async_callback(options["run_config"].model_provider.aclose)
+        if (session := options.get("session")) is not None:
+            session = options["session"] = TurnSession(session, copies.loop, options.get("context"))
+        result = await run(copies.agent(agent), prompt, **options)
+        if session is not None:
+            await session.store()
+        return result
+
+
+@contextmanager
+def _durable(
+    agent: Agent[Any], prompt: object, options: dict[str, Any], steps: LoopOptions, key: str | int | None = None
+) -> Iterator[DurableCopies]:
+    """Open a loop, and put a `run_config` with durable models into the options."""
+    config = options.get("run_config") or {}
+    config = RunConfig(**config) if isinstance(config, dict) else config
+    if isinstance(prompt, RunState) or config.sandbox or getattr(config, "input_queue", None) is not None:
+        raise unsupported(agent.name, "a RunState, a sandbox or an input queue", "Call Runner.run in a step")
+    if not isinstance(runner := get_default_agent_runner(), _SubagentRunner):
+        set_default_agent_runner(_SubagentRunner(runner))
+    with open_loop(agent.name, key, "run_agent(..., key=...)") as loop:
+        copies = DurableCopies(loop, steps, around := _AROUND.get())
+        provider = copies.provider(config.model_provider)
+        options["run_config"] = replace(config, model=copies.model(config.model), model_provider=provider)
+        _AROUND.set(copies)
+        try:
+            yield copies
+        except asyncio.CancelledError:
+            if copies.suspension is not None:
+                raise copies.suspension from None
+            raise
+        finally:
+            _AROUND.set(around)
+
+
+class _SubagentRunner(AgentRunner):
+    """Makes the agents durable that run within a durable loop. The SDK offers no other way to those of `as_tool`."""
+
+    def __init__(self, runner: AgentRunner) -> None:
+        self._runner = runner
+
+    async def run(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:  # noqa: A002
+        if (steps := _inherited()) is None:
+            return await self._runner.run(starting_agent, input, **options)
+        return await _run(self.run, starting_agent, input, options, steps)
+
+    def run_sync(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:  # noqa: A002
+        if _inherited() is not None:
+            raise unsupported(starting_agent.name, "Runner.run_sync", "Await Runner.run in an async tool")
+        return self._runner.run_sync(starting_agent, input, **options)
+
+    def run_streamed(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResultStreaming:  # noqa: A002
+        if (steps := _inherited()) is None:
+            return self._runner.run_streamed(starting_agent, input, **options)
+        if options.get("session") is not None:
+            raise unsupported(starting_agent.name, "a session in Runner.run_streamed", "Use run_agent_streamed")
+
+        def start() -> RunResultStreaming:
+            with ExitStack() as stack:
+                copies = stack.enter_context(_durable(starting_agent, input, options, steps))
+                result = self.run_streamed(copies.agent(starting_agent), input, **options)
+                if result.run_loop_task is not None:
+                    close = stack.pop_all().close
+                    result.run_loop_task.add_done_callback(lambda _: close())
+                return result
+
+        return copy_context().run(start)
+
+
+def _inherited() -> LoopOptions | None:
+    """Return the options for a subagent. The first start in a loop is that of its own agent, and gets None."""
+    if (copies := _AROUND.get()) is None or current_run() is None:
+        return None
+    is_subagent, copies.has_started = copies.has_started, True
+    return copies.options if is_subagent else None

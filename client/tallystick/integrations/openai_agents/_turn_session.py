@@ -1,0 +1,78 @@
+"""What a durable loop sees of its session: the items from before the turn, also in a replay, and then its own."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any, Final
+
+from agents import RunContextWrapper, Session, TResponseInputItem
+from agents.memory import resolve_session_limit
+
+from tallystick.integrations._loops import Loop
+from tallystick.integrations.openai_agents._sessions import TallystickSession
+from tallystick.runs.retry import RetryPolicy
+from tallystick.runs.scope import outside_runs
+from tallystick.workflows.current_run import current_run
+
+_ALL: Final = 2**31 - 1
+
+
+class TurnSession:
+    """Holds a turn's items back until `store`, so that a turn which ends early leaves no tool call without a result."""
+
+    def __init__(self, session: Session, loop: Loop, context: object) -> None:
+        self.session_id = session.session_id
+        self.session_settings = getattr(session, "session_settings", None)
+        self._session, self._loop = session, loop
+        self._items: list[TResponseInputItem] = []
+        self._earlier: dict[int | None, list[TResponseInputItem]] = {}
+        self._options: dict[str, Any] = {}
+        if "wrapper" in inspect.signature(session.get_items).parameters:
+            self._options["wrapper"] = context if isinstance(context, RunContextWrapper) else RunContextWrapper(context)
+
+    async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
+        limit = resolve_session_limit(limit, self.session_settings)
+        if limit not in self._earlier:
+            items = await self._read(limit)
+            if limit is None:  # The whole history would make each turn larger than the one before.
+                self._earlier[limit] = items[: await self._first("length", len(items))]
+            else:
+                self._earlier[limit] = await self._first(limit, items)
+        items = self._earlier[limit] + self._items
+        return items if limit is None else items[max(0, len(items) - limit) :]
+
+    async def add_items(self, items: list[TResponseInputItem]) -> None:
+        self._items += items
+
+    async def pop_item(self) -> TResponseInputItem | None:
+        return self._items.pop() if self._items else None
+
+    async def clear_session(self) -> None:
+        self._items.clear()
+
+    async def store(self) -> None:
+        """Add the turn's items to the session, unless an earlier execution has."""
+        session, items = self._session, self._items
+        start = 0 if isinstance(session, TallystickSession) else await self._first("end", len(await self._read(_ALL)))
+
+        async def add() -> None:
+            if isinstance(session, TallystickSession) and (run := current_run()):
+                await session.add_items(items, idempotency_key=run.effect_key)
+                return
+            stored = await self._read(_ALL)
+            if not any(stored[at : at + len(items)] == items for at in range(start, len(stored))):
+                await session.add_items(items, **self._options)
+
+        await self._loop.call("session/add", None, add, RetryPolicy())
+
+    async def _read(self, limit: int | None) -> list[TResponseInputItem]:
+        with outside_runs():
+            return await self._session.get_items(limit, **self._options)
+
+    async def _first(self, place: str | int, value: object) -> Any:
+        """Return the value that the first execution had here."""
+
+        async def keep() -> object:
+            return value
+
+        return await self._loop.call("session/read", place, keep, RetryPolicy())

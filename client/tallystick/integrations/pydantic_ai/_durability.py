@@ -1,0 +1,242 @@
+"""`TallystickDurability`, which makes a step of each operation of Pydantic AI's interface for durable engines."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterable, AsyncIterator, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from pydantic_ai import AgentRunResult, ApprovalRequired, DeferredToolRequests, DeferredToolResults, RunContext
+from pydantic_ai import durable_exec as durable
+from pydantic_ai.agent import EventStreamHandler
+from pydantic_ai.messages import (
+    AgentStreamEvent,
+    ModelResponse,
+    PartDeltaEvent,
+    PartStartEvent,
+    TextPart,
+    TextPartDelta,
+)
+from pydantic_ai.models import Model
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.wrapper import WrapperModel
+from pydantic_ai.toolsets import AbstractToolset
+
+from tallystick._model.json import JSON
+from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, open_loop, unsupported
+from tallystick.runs.current import CURRENT
+from tallystick.runs.retry import mark_final
+from tallystick.workflows.current_run import current_run
+from tallystick.workflows.values import Suspended
+
+_KEY: Final = "tallystick_key"
+
+
+class _AgentRun(NamedTuple):
+    id: str | None
+    loop: Loop
+    streams: bool
+
+
+_RUNNING: Final[ContextVar[_AgentRun | None]] = ContextVar("tallystick_pydantic_ai_loop", default=None)
+
+
+class TallystickDurability(durable.BaseDurabilityCapability[Any]):
+    """In a workflow, store each model call and tool call of the agent, so that none is repeated.
+
+    An approval becomes a question to a person. Runs of one agent that overlap each need a key, as in
+    `bot.run(text, metadata={"tallystick_key": ticket})`. Outside a run, this capability changes nothing.
+
+    Example:
+        bot = Agent(model, name="support", capabilities=[TallystickDurability()])
+
+    Args:
+        model_calls: The `attempts`, `retry_on`, `backoff` and `timeout_s` of a model call, as for `tallystick.step`.
+        tool_calls: The same for a tool call, which gets one attempt by default.
+        price: The dollars for a million `input_tokens` and `output_tokens`, as a dict. You can also pass a function
+            that gets the model's name and those two counts, and returns the dollars for that call.
+        stream: Whether to ask the model for a stream. Without one, each reply reaches the run's output in one piece.
+        models: Further models that a run may choose, by an id of your choice.
+        event_stream_handler: Gets the agent's events within steps, so a replay doesn't repeat them.
+        name: The name under which calls are stored; by default, that of the agent.
+
+    Raises:
+        Invalid: An option is wrong. A run of the agent raises it if it overlaps with another that has the same key.
+    """
+
+    engine_spec = durable.DurabilityEngineSpec(
+        engine_name="Tallystick",
+        durable_unit_noun="step",
+        durable_container_noun="workflow",
+        codec=durable.JSON_CODEC,
+        toolset_lifecycles={"function": "enter-always", "mcp": "enter-in-durable-unit", "dynamic": "enter-never"},
+        unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
+        control_flow_error_types=(Suspended,),
+    )
+
+    def __init__(
+        self,
+        *,
+        model_calls: StepOptions | None = None,
+        tool_calls: StepOptions | None = None,
+        price: Price | None = None,
+        stream: bool = True,
+        models: Mapping[str, Model] | None = None,
+        event_stream_handler: EventStreamHandler[Any] | None = None,
+        name: str | None = None,
+    ) -> None:
+        super().__init__(models=models, event_stream_handler=self._emit_tokens, name=name)
+        self._loop_options = LoopOptions(model_calls, tool_calls, price)
+        self._wants_stream, self._users_handler = stream, event_stream_handler
+
+    @property
+    def in_durable_context(self) -> bool:
+        return current_run() is not None
+
+    @property
+    def has_wrap_run_event_stream(self) -> bool:
+        running = _RUNNING.get()
+        return self._users_handler is not None or (running is not None and running.streams)
+
+    def wrap_run_event_stream(self, ctx: RunContext[Any], *, stream: AsyncIterable[AgentStreamEvent]) -> Any:
+        return super().wrap_run_event_stream(ctx, stream=stream) if self._users_handler else stream
+
+    def get_durable_operation_backend(self) -> durable.DurableOperationBackend[Any]:
+        return _Backend(self.name, self._loop_options)
+
+    def get_default_conversation_id(self, run_id: str) -> str | None:  # noqa: ARG002 - it differs in a replay
+        if (scope := CURRENT.get()) is None or not scope.run.workflow:
+            return None
+        name = f"{scope.run.name} {scope.inside} {self.name}"
+        return durable.conversation_id_from_run_id(f"{name} {scope.counts.next(name)}")
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
+        def check(leaf: AbstractToolset[Any]) -> None:
+            """Pydantic AI hands over only the calls of its own kinds of toolsets."""
+            kinds = set(type(leaf).__mro__) - {AbstractToolset}
+            if not any(kind.__module__.startswith("pydantic_ai") for kind in kinds):
+                raise unsupported(self.name, type(leaf).__name__, "Wrap it in a DynamicToolset with an id")
+
+        if self.in_durable_context:
+            toolset.apply(check)
+        return super().get_wrapper_toolset(toolset)
+
+    async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> AgentRunResult[Any]:
+        if not self.in_durable_context:
+            return await super().wrap_run(ctx, handler=handler)
+        around, key = _RUNNING.get(), (ctx.metadata or {}).get(_KEY)
+        with open_loop(self.name, key, f'metadata={{"{_KEY}": ...}}') as loop:
+            _RUNNING.set(_AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
+            try:
+                return await super().wrap_run(ctx, handler=handler)
+            finally:
+                _RUNNING.set(around)
+
+    async def handle_deferred_tool_calls(
+        self, ctx: RunContext[Any], *, requests: DeferredToolRequests
+    ) -> DeferredToolResults | None:
+        if not self.in_durable_context:
+            return None
+        loop, calls = _loop_of(self.name, ctx), {call.tool_call_id: call for call in requests.approvals}
+        asked = [loop.approve(_place(ctx, key), call.tool_name, call.args_as_dict()) for key, call in calls.items()]
+        return DeferredToolResults(approvals=dict(zip(calls, await asyncio.gather(*asked), strict=True)))
+
+    async def _emit_tokens(self, ctx: RunContext[Any], stream: AsyncIterable[AgentStreamEvent]) -> None:
+        async def emitting() -> AsyncIterator[AgentStreamEvent]:
+            async for event in stream:
+                match event:
+                    case PartStartEvent(part=TextPart(content=text)) | PartDeltaEvent(delta=TextPartDelta(text)):
+                        if running := _RUNNING.get():
+                            running.loop.emit(text)
+                yield event
+
+        events = emitting()
+        if self._users_handler is not None:
+            await self._users_handler(ctx, events)
+        async for _ in events:
+            pass
+
+
+@dataclass
+class _Backend(durable.DurableOperationBackend[Any]):
+    name: str
+    options: LoopOptions
+
+    def bind(self, operation: durable.DurableOperation[Any, Any, Any]) -> _Step:
+        return _Step(operation, self.name, self.options)
+
+    def config_for_tool(self, *_args: object, **_kwargs: object) -> dict[str, object]:
+        return {}
+
+    def registrations(self) -> tuple[()]:
+        return ()
+
+    def execution_attempt(self) -> int:
+        return run.attempt if (run := current_run()) else 1
+
+
+@dataclass
+class _Step:
+    operation: durable.DurableOperation[Any, Any, Any]
+    name: str
+    options: LoopOptions
+
+    async def __call__(self, params: Any, *, config: object = None) -> Any:  # noqa: ARG002 - `options` has it
+        ctx = params.ctx if hasattr(params, "ctx") else params.run_context
+        kind, codec, loop = self.operation.operation_id, self.operation.result_codec, _loop_of(self.name, ctx)
+        place, retry = _place(ctx, ctx.tool_call_id), self.options.model
+        if is_tool := isinstance(kind, durable.ToolsetCallToolId):
+            label, retry = f"tool/{params.name}", self.options.tool
+            was_asked = loop.has_begun(f"approval/{ctx.tool_name}", place)
+            if was_asked and not (ctx.tool_call_approved or loop.has_begun(label, place)):
+                raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.
+        elif isinstance(kind, durable.ModelRequestId):
+            label = f"model/{self.name}"
+        else:
+            label = "agent/" + durable.JournalOperationNamer(self.name).operation_name(kind)
+            if isinstance(kind, durable.CapabilityOperationId | durable.EventStreamHandlerId):  # They can have effects.
+                retry = self.options.tool
+
+        async def attempt() -> object:
+            try:
+                with durable.durable_unit_scope():
+                    result = await self.operation.handler(params)
+            except Exception as error:
+                if retry.retry_on is None and durable.is_non_retryable(error):
+                    mark_final(error)
+                raise
+            if isinstance(reply := getattr(result, "response", result), ModelResponse):
+                self.options.report(reply.model_name or "", reply.usage.input_tokens, reply.usage.output_tokens)
+                if isinstance(kind, durable.ModelRequestId) and not kind.streaming:
+                    loop.emit(reply.text or "")
+            return codec.dump(result)
+
+        return codec.load(await loop.call(label, place, attempt, retry, may_suspend=is_tool))
+
+
+def _loop_of(name: str, ctx: RunContext[Any]) -> Loop:
+    """The operations that other capabilities make before and after a loop belong to one with the count 0."""
+    if (running := _RUNNING.get()) is not None and running.id == ctx.run_id:
+        return running.loop
+    return Loop(name, [name, str((ctx.metadata or {}).get(_KEY, "")), 0])
+
+
+def _place(ctx: RunContext[Any], call_id: str | None) -> JSON:
+    """Return the number of the model call, with the position of a tool call in its reply."""
+    if call_id is None:
+        return ctx.run_step
+    calls = next((each.tool_calls for each in reversed(ctx.messages) if isinstance(each, ModelResponse)), [])
+    return [ctx.run_step, next((at for at, call in enumerate(calls) if call.tool_call_id == call_id), call_id)]
+
+
+def _can_stream(model: object) -> bool:
+    if isinstance(model, WrapperModel):
+        return _can_stream(model.wrapped)
+    if isinstance(model, FallbackModel):  # It can't fall back once a stream has begun.
+        return False
+    if isinstance(model, FunctionModel):
+        return model.stream_function is not None
+    return isinstance(model, Model) and type(model).request_stream is not Model.request_stream

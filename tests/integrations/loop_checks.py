@@ -1,0 +1,147 @@
+"""Further tests for the two adapters whose unit is a call: those of Pydantic AI and of the OpenAI Agents SDK."""
+
+import asyncio
+from itertools import count
+
+import pytest
+
+import tallystick
+from tallystick._model.digests import digest_of
+from tests.integrations.durable_scenario import shown_output, simulate, world
+from tests.integrations.durable_scenario import pay as pay_now
+from tests.simulated.workflows.harness import has_status
+
+PROGRAM = {}
+
+
+@tallystick.workflow(strict=True)
+async def replayed(agent):
+    result = await PROGRAM["body"](agent)
+    await agent.sleep(5)
+    return result
+
+
+def execute(body, answers=(), deploy=lambda: None):
+    """Return the result of `body(agent)` from a last replay. Each answer is given once the run is suspended."""
+
+    async def scenario(_cluster, client):
+        async with client.worker(replayed):
+            run = await client.agent("ann").start(replayed)
+            for answer in answers:
+                while not (questions := [each async for each in client.questions()]):
+                    assert not (await run.status()).has_ended, await run.result()
+                    await asyncio.sleep(1)
+                await has_status(run, "waiting")
+                deploy()
+                await client.answer(questions[0].id, answer)
+            result = await run.result()
+        steps = [each async for each in client.agent("ann").steps.list(results=True)]
+        PROGRAM.update(steps=steps, usage=(await run.info()).usage, output=await shown_output(run))
+        return result
+
+    PROGRAM["body"] = body
+    return simulate(scenario)
+
+
+@pytest.mark.slow
+class LoopChecks:
+    """A subclass runs an agent named `bot` with the scenario's model, which calls `pay` once for the text "fail"."""
+
+    async def say(self, text, *, pay=None, asks=True, key=None, **options):
+        """Return the answer. `pay` replaces that tool, and `asks` says whether a refund needs an approval."""
+        raise NotImplementedError
+
+    async def pay_once(self, pay, **options):
+        world.is_down = False
+        return await self.say("fail", pay=pay, **options)
+
+    def test_the_names_of_calls_are_a_format_and_no_prompt_is_stored(self):
+        assert execute(lambda _: self.say("buy"), answers=[True]) == "done: buy"
+        places = {
+            "model/bot": [1, 2, 3],
+            "tool/pay": [[1, 0], [1, 1]],
+            "approval/refund": [[2, 0]],
+            "tool/refund": [[2, 0]],
+        }
+        assert {each.name.split(":", 4)[4] for each in PROGRAM["steps"] if "/" in each.name} == {
+            f"{label}:{digest_of([label, '', {'loop': ['bot', '', 1], 'place': place}])}:1"
+            for label in places
+            for place in places[label]
+        }
+        assert not any(world.prompt in repr(each) + str(each.result) for each in PROGRAM["steps"])
+
+    def test_a_tool_that_asks_suspends_the_run_and_keeps_its_key(self):
+        keys = []
+
+        async def pay(amount: int) -> str:
+            keys.append(tallystick.current_run().effect_key)
+            return str(await tallystick.current_run().agent.ask(f"Pay {amount}?"))
+
+        assert execute(lambda _: self.pay_once(pay), answers=[True]) == "done: fail"
+        assert keys == [keys[0]] * 2
+        assert set(world.begun.values()) == {1}
+
+    def test_parallel_tools_that_ask_the_same_get_their_own_answers(self):
+        unwound = []
+
+        async def pay(amount: int) -> str:
+            return await pay_now(amount) if await tallystick.current_run().agent.ask("Pay?") else "declined"
+
+        async def body(_):
+            try:
+                return await self.say("buy", pay=pay, asks=False)
+            except BaseException as error:
+                unwound.append(type(error))
+                raise
+
+        assert execute(body, answers=[False, True]) == "done: buy"
+        assert list(world.bank.values()) == [9, -5]
+        assert set(unwound) == {tallystick.Suspended}
+
+    def test_a_refusal_holds_after_a_deploy_has_dropped_the_approval(self):
+        options = {"asks": True}
+        execute(lambda _: self.say("buy", **options), answers=[False], deploy=lambda: options.update(asks=False))
+        assert list(world.bank.values()) == [9, 9]
+
+    def test_a_subagent_is_durable_and_silent(self):
+        async def pay(amount: int) -> str:
+            return f"{amount}: {await self.say('buy')}"
+
+        assert execute(lambda _: self.pay_once(pay), answers=[True]) == "done: fail"
+        assert list(world.bank.values()) == [9, 9, -5]
+        assert set(world.begun.values()) == {1}
+        assert "".join(PROGRAM["output"]) == "done: fail"
+
+    def test_loops_that_overlap_need_keys(self):
+        def both(*keys):
+            return lambda _: asyncio.gather(self.say("a", key=keys[0]), self.say("b", key=keys[1]))
+
+        assert execute(both(1, 2)) == ["done: a", "done: b"]
+        assert set(world.begun.values()) == {1}
+        with pytest.raises(tallystick.Invalid, match="different key"):
+            execute(both(None, None))
+
+    def test_a_step_is_a_tool_without_its_key(self):
+        @tallystick.step
+        async def pay(amount: int, *, effect_key: str) -> str:
+            world.bank[effect_key] = amount
+            return "paid"
+
+        execute(lambda _: self.pay_once(pay))
+        assert list(world.bank.values()) == [2]
+
+    @pytest.mark.parametrize("price", [{"input_tokens": 1e6, "output_tokens": 2e6}, lambda _, a, b: a + 2 * b])
+    def test_tools_get_their_attempts_and_money_is_reported(self, price):
+        attempts = count(1)
+
+        async def pay(amount: int) -> int:
+            if next(attempts) < 3:
+                raise ConnectionError
+            return amount
+
+        execute(lambda _: self.pay_once(pay, tool_calls={"attempts": 4}, price=price))
+        assert next(attempts) == 4
+        assert PROGRAM["usage"] == {"input_tokens": 20, "output_tokens": 6, "dollars": 32}
+
+    def test_outside_a_run_the_agent_just_runs(self):
+        assert simulate(lambda *_: self.say("hello")) == "done: hello"

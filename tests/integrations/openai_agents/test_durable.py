@@ -1,0 +1,238 @@
+"""`run_agent` and `run_agent_streamed` on a simulated cluster."""
+
+import asyncio
+
+import agents
+import pytest
+from agents import Agent, Model, Runner, Usage, function_tool
+from agents.mcp import MCPServer
+from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
+from mcp import types
+from openai.types.responses import ResponseTextDeltaEvent
+from openai.types.responses.response_output_item import McpApprovalRequest
+from pydantic import BaseModel
+
+import tallystick
+from tallystick.integrations.openai_agents import TallystickSessions, run_agent, run_agent_streamed
+from tests.integrations import durable_scenario as scenario
+from tests.integrations.durable_scenario import Message, world
+from tests.integrations.loop_checks import LoopChecks, execute
+
+pytestmark = pytest.mark.slow
+
+
+def message(item):
+    if content := item.get("content"):
+        return Message(item["role"], content if isinstance(content, str) else content[0]["text"])
+    return Message("assistant", calls=1) if item["type"] == "function_call" else Message("tool", item["output"])
+
+
+def scripted(parts):
+    output = [function_call(each.name, each.arguments, call_id=each.id) for each in parts if not isinstance(each, str)]
+    usage = Usage(requests=1, input_tokens=scenario.INPUT_TOKENS, output_tokens=scenario.OUTPUT_TOKENS)
+    return ScriptedModel([ModelStep(output=output or [assistant_message("".join(parts))], usage=usage)])
+
+
+class ScenarioModel(Model):
+    async def get_response(self, **call):
+        return await scripted([each async for each in scenario.model([*map(message, call["input"])])]).get_response(
+            **call
+        )
+
+    async def stream_response(self, *args, **options):
+        parts, delta = [], "response.output_text.delta"
+        async for part in scenario.model([*map(message, args[1])]):
+            parts.append(part)
+            if isinstance(part, str):
+                yield ResponseTextDeltaEvent.model_construct(type=delta, delta=part)
+        async for event in scripted(parts).stream_response(*args, **options):
+            if event.type != delta:
+                yield event
+
+
+def bot(pay=None, *, asks=True):
+    tools = [function_tool(pay or scenario.pay), function_tool(scenario.refund, needs_approval=asks)]
+    return Agent(name="bot", instructions=world.prompt, model=ScenarioModel(), tools=tools)
+
+
+def calling(tool, arguments=None):
+    """Return a model that calls a tool, and then answers. A third request fails."""
+    return ScriptedModel([[function_call(tool, arguments or {}, call_id="a")], [assistant_message("ok")]])
+
+
+async def answer(agent, text="go", **options):
+    return (await run_agent(agent, text, **options)).final_output
+
+
+@tallystick.workflow(strict=True)
+async def turn(agent, text):
+    session = TallystickSessions(agent.client).session(agent.name)
+    return (await run_agent_streamed(bot(), text, session=session)).final_output
+
+
+class TestScenario(scenario.DurableScenario):
+    turn = staticmethod(turn)
+
+    async def conversation(self, client, name):
+        return [*map(message, await TallystickSessions(client).session(name).get_items())]
+
+
+class TestLoop(LoopChecks):
+    async def say(self, text, *, pay=None, asks=True, **options):
+        return await answer(bot(pay, asks=asks), text, **options)
+
+
+@pytest.mark.parametrize("on_stream", [None, lambda _: None])
+def test_an_agent_as_a_tool_repeats_nothing_after_its_approval(on_stream):
+    model = calling("clerk", {"input": "buy"})
+    boss = Agent(name="boss", model=model, tools=[bot().as_tool("clerk", "Buys.", on_stream=on_stream)])
+    assert execute(lambda _: answer(boss), [True]) == "ok"
+    assert model.calls[-1].input[-1]["output"] == "done: buy"
+    assert list(world.bank.values()) == [9, 9, -5]
+    assert set(world.begun.values()) == {1}
+
+
+@pytest.mark.parametrize("wrap", [lambda agent: agent, agents.handoff])
+def test_a_handoff_and_a_turn_of_the_last_agent_with_a_named_model(wrap):
+    replies = [function_call("pay", {"amount": 3}, call_id="b"), assistant_message("paid"), assistant_message("bye")]
+    model = ScriptedModel([[each] for each in replies])
+
+    class Provider(agents.ModelProvider):
+        def get_model(self, _name):
+            return model
+
+    clerk = Agent(name="clerk", model="small", tools=[function_tool(scenario.pay)])
+    desk = Agent(name="desk", model=calling("transfer_to_clerk"), handoffs=[wrap(clerk)])
+    clerk.handoffs.append(desk)
+
+    async def body(_):
+        first = await run_agent(desk, "go", run_config={"model_provider": Provider()})
+        return [first.final_output, await answer(first.last_agent, run_config={"model": model})]
+
+    assert execute(body) == ["paid", "bye"]
+    assert list(world.begun.values()) == [1]
+
+
+def test_an_agent_in_a_guardrail_is_durable():
+    @agents.input_guardrail
+    async def check(*_):
+        await Runner.run(bot().clone(name="guard"), "check")
+        return agents.GuardrailFunctionOutput(None, tripwire_triggered=False)
+
+    execute(lambda _: answer(bot().clone(input_guardrails=[check]), "buy"), [True])
+    assert set(world.begun.values()) == {1}
+
+
+class Bank(MCPServer):
+    name = "bank"
+    connect = cleanup = list_prompts = get_prompt = None
+
+    async def list_tools(self, *_):
+        return [types.Tool(name="pay", inputSchema={"type": "object"})]
+
+    async def call_tool(self, _name, arguments, **_):
+        return types.CallToolResult(content=[types.TextContent(type="text", text=await scenario.pay(**arguments))])
+
+
+def test_the_tool_of_an_mcp_server_is_approved_and_called_once():
+    agent = Agent(name="bot", model=calling("pay", {"amount": 4}), mcp_servers=[Bank(require_approval="always")])
+    execute(lambda _: answer(agent), [True])
+    assert list(world.begun.values()) == [1]
+    assert agent.model.calls[-1].input[-1]["output"] == [{"type": "input_text", "text": "booked 4"}]
+
+
+def test_the_approval_of_a_hosted_tool_is_a_question():
+    request = McpApprovalRequest(id="r", arguments="{}", name="pay", server_label="bank", type="mcp_approval_request")
+    model = ScriptedModel([[request], [assistant_message("ok")]])
+    tool = agents.HostedMCPTool({"type": "mcp", "server_label": "bank", "require_approval": "always"})
+    execute(lambda _: answer(Agent(name="bot", model=model, tools=[tool])), [False])
+    assert model.calls[-1].input[-1]["approve"] is False
+
+
+@pytest.mark.parametrize("amount", [1, 100, "100"])
+async def test_a_function_asks_for_the_same_approvals_as_in_the_sdk(amount):
+    async def is_large(_context, arguments, _id):
+        return arguments["amount"] == 100
+
+    def agent():
+        tool = function_tool(scenario.pay, needs_approval=is_large)
+        return Agent(name="bot", model=calling("pay", {"amount": amount}), tools=[tool])
+
+    asked, durable = len((await Runner.run(agent(), "go")).interruptions), agent()
+    await asyncio.to_thread(execute, lambda _: answer(durable), [False] * asked)
+    assert len(world.bank) == 1 - asked
+
+
+class Receipt(BaseModel):
+    number: int
+
+
+@pytest.mark.parametrize(
+    "output", [{"b": 1, "a": None}, (1, 2), Receipt(number=1), [agents.ToolOutputImage(file_id="f")], OSError(), "slow"]
+)
+def test_the_model_sees_what_it_would_without_the_adapter(output):
+    @function_tool(timeout=1)
+    async def look():
+        world.begun["look"] += 1
+        if isinstance(output, Exception):
+            raise output
+        return await asyncio.sleep(5 * (output == "slow"), output)
+
+    plain, durable = [Agent(name="bot", model=calling("look"), tools=[look]) for _ in range(2)]
+    scenario.simulate(lambda *_: Runner.run(plain, "go"))
+    execute(lambda _: answer(durable))
+    assert durable.model.calls[-1].input == plain.model.calls[-1].input
+    assert world.begun["look"] == 1
+
+
+def test_a_tool_gives_the_final_output_with_its_type():
+    @function_tool
+    async def book():
+        return Receipt(number=7)
+
+    agent = Agent(
+        "bot", model=calling("book"), tools=[book], output_type=Receipt, tool_use_behavior="stop_on_first_tool"
+    )
+
+    async def body(_):
+        return (await answer(agent)).number
+
+    assert execute(body) == 7
+
+
+@pytest.mark.parametrize("limit", [None, 1])
+def test_another_session_gets_equal_turns_once_each_although_its_answers_are_lost(limit):
+    items = []
+
+    class Flaky:
+        session_id, session_settings = "s", agents.SessionSettings(limit=limit)
+
+        async def get_items(self, limit=None):
+            return items[-(limit or 0) :]
+
+        async def add_items(self, new):
+            items.extend(new)
+            raise ConnectionError
+
+    async def body(_):
+        return [len((await run_agent(bot(), "hi", session=Flaky())).to_input_list()) for _ in range(2)]
+
+    assert execute(body) == [2, 3 if limit else 4]
+    assert [message(each).text for each in items] == ["hi", "done: hi"] * 2
+
+
+def test_a_tool_that_cannot_be_stored_is_refused_also_in_a_subagent():
+    clerk = bot().clone(tools=[agents.LocalShellTool(executor=str)])
+    boss = Agent(name="boss", model=calling("clerk", {"input": "hi"}), tools=[clerk.as_tool("clerk", "Works.")])
+    with pytest.raises(agents.UserError, match="cannot be made durable with a LocalShellTool"):
+        execute(lambda _: answer(boss))
+
+
+def test_no_step_retries_the_limit_on_turns():
+    @tallystick.step
+    async def converse():
+        await Runner.run(bot(), "buy", max_turns=1)
+
+    with pytest.raises(agents.MaxTurnsExceeded):
+        execute(lambda _: converse())
+    assert world.begun["buy", 0] == 1

@@ -1,0 +1,183 @@
+"""`TallystickDurability` on a simulated cluster."""
+
+import json
+from contextlib import asynccontextmanager
+
+import pytest
+from pydantic_ai import (
+    Agent,
+    ApprovalRequired,
+    Conversation,
+    ModelResponse,
+    ModelRetry,
+    RunContext,
+    TextPart,
+    Tool,
+    ToolCallPart,
+)
+from pydantic_ai.conversation_store import ConversationConflict
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset
+from pydantic_ai.usage import RequestUsage
+
+import tallystick
+from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
+from tests.integrations import durable_scenario as scenario
+from tests.integrations.durable_scenario import Message, world
+from tests.integrations.loop_checks import PROGRAM, LoopChecks, execute
+
+pytestmark = pytest.mark.slow
+ROLES = {"user-prompt": "user", "text": "assistant", "tool-return": "tool", "retry-prompt": "tool"}
+
+
+def plain(messages):
+    return [
+        Message(ROLES[part.part_kind], part.content) if part.part_kind in ROLES else Message("assistant", calls=1)
+        for message in messages
+        for part in message.parts
+        if part.part_kind in (*ROLES, "tool-call")
+    ]
+
+
+async def stream(messages, _info):
+    async for part in scenario.model(plain(messages)):
+        yield part if isinstance(part, str) else {part.id: DeltaToolCall(part.name, json.dumps(part.arguments))}
+
+
+class ScenarioModel(FunctionModel):
+    @asynccontextmanager
+    async def request_stream(self, *args, **options):
+        async with super().request_stream(*args, **options) as response:
+            yield response
+            response._usage = RequestUsage(input_tokens=scenario.INPUT_TOKENS, output_tokens=scenario.OUTPUT_TOKENS)
+
+
+async def respond(messages, _info):
+    """The ids of its tool calls repeat in each reply."""
+    parts = [each async for each in scenario.model(plain(messages))]
+    if isinstance(parts[0], str):
+        return ModelResponse([TextPart("".join(parts))])
+    return ModelResponse([ToolCallPart(each.name, each.arguments, str(at)) for at, each in enumerate(parts)])
+
+
+def bot(pay=None, *, asks=True, **options):
+    tools = [pay or scenario.pay, Tool(scenario.refund, requires_approval=asks)]
+    model, durability = ScenarioModel(respond, stream_function=stream), TallystickDurability(**options)
+    return Agent(model, name="bot", instructions=world.prompt, tools=tools, capabilities=[durability])
+
+
+async def answer(agent, text="buy"):
+    return (await agent.run(text)).output
+
+
+@tallystick.workflow(strict=True)
+async def turn(agent, text):
+    store = TallystickConversationStore(agent.client)
+    result = await bot().run(
+        text, conversation=await store.load(agent.name) or Conversation(conversation_id=agent.name)
+    )
+    try:
+        await store.save(result)
+    except ConversationConflict:
+        newer = await store.load(agent.name)
+        newer.messages.extend(result.new_messages())
+        await store.save(newer)
+    return result.output
+
+
+class TestScenario(scenario.DurableScenario):
+    turn = staticmethod(turn)
+
+    async def conversation(self, client, name):
+        return plain((await TallystickConversationStore(client).load(name)).messages)
+
+
+class TestLoop(LoopChecks):
+    async def say(self, text, *, key=None, **options):
+        return (await bot(**options).run(text, metadata={"tallystick_key": key})).output
+
+
+def test_a_model_that_cannot_stream_and_repeats_its_ids():
+    agent = Agent(FunctionModel(respond), name="bot", tools=[scenario.pay], capabilities=[TallystickDurability()])
+
+    @agent.tool
+    async def refund(context: RunContext, amount: int) -> str:
+        if not context.tool_call_approved:
+            raise ApprovalRequired
+        return await scenario.refund(amount)
+
+    assert [execute(lambda _: answer(agent), [True])] == PROGRAM["output"] == ["done: buy"]
+    assert list(world.bank.values()) == [9, 9, -5]
+    assert set(world.begun.values()) == {1}
+
+
+@pytest.mark.parametrize("method", ["run_stream", "run_stream_events"])
+def test_a_streamed_run_suspends_and_its_handler_gets_each_event_once(method):
+    results = []
+
+    async def handler(_context, events):
+        results.extend([each async for each in events if each.event_kind == "function_tool_result"])
+
+    async def body(_):
+        async with getattr(bot(event_stream_handler=handler), method)("buy") as run:
+            return await run.get_output() if method == "run_stream" else [each async for each in run][-1].result.output
+
+    assert execute(body, [True]) == "done: buy"
+    assert PROGRAM["output"] == ["done: ", "buy"]
+    assert len(results) == 3
+    assert set(world.begun.values()) == {1}
+
+
+def test_several_turns_of_one_run_are_saved_once_each():
+    async def body(agent):
+        store, conversation = TallystickConversationStore(agent.client), None
+        for text in "ab":
+            result = await bot().run(text, conversation=conversation)
+            await store.save(result)
+            conversation = result.conversation
+            await agent.sleep(5)
+        return [each.text for each in plain((await store.load(conversation.conversation_id)).messages)]
+
+    assert execute(body) == ["a", "done: a", "b", "done: b"]
+
+
+def test_a_step_that_is_tried_again_saves_its_turn_once():
+    @tallystick.step
+    async def converse():
+        run = tallystick.current_run()
+        await turn.function(run.agent, "hi")
+        if run.attempt == 1:
+            raise ConnectionError
+        return len((await TallystickConversationStore(run.client).load("ann")).messages)
+
+    assert execute(lambda _: converse()) == 2
+
+
+def test_no_step_retries_a_message_to_the_model():
+    @tallystick.step
+    async def pay(amount: int) -> str:
+        world.begun[amount] += 1
+        raise ModelRetry("The card was declined.")
+
+    assert execute(lambda _: TestLoop().pay_once(pay)) == "done: fail"
+    assert world.begun[2] == 1
+
+
+class OwnToolset(AbstractToolset):
+    id = "own"
+    inner = FunctionToolset([scenario.pay, scenario.refund])
+    get_tools, call_tool = inner.get_tools, inner.call_tool
+
+
+def test_a_toolset_of_another_kind_is_refused_unless_a_function_returns_it():
+    def agent(toolset):
+        return Agent(FunctionModel(respond), name="bot", toolsets=[toolset], capabilities=[TallystickDurability()])
+
+    with pytest.raises(tallystick.Invalid, match="OwnToolset"):
+        execute(lambda _: answer(agent(OwnToolset())))
+
+    async def own(_context):
+        return OwnToolset()
+
+    assert execute(lambda _: answer(agent(DynamicToolset(own, id="own")))) == "done: buy"
+    assert set(world.begun.values()) == {1}

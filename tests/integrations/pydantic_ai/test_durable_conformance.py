@@ -1,0 +1,56 @@
+"""Pydantic AI's own suite for durable engines, with recovery from the whole record and from its first half."""
+
+import pytest
+from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
+
+from tallystick.integrations.pydantic_ai import TallystickDurability
+from tallystick.runs.identity import function_in
+
+
+class CrashError(Exception):
+    """Leaves the run open, so that the next call replays it."""
+
+
+class Engine:
+    """Recovers a run on a branch that ends where its record is to be cut."""
+
+    name = "Tallystick"
+    durability = TallystickDurability
+
+    def __init__(self, client):
+        self.agent = client.agent("ann")
+
+    async def run(self, agent, prompt):
+        self.start = lambda: agent.run(prompt)
+        return await self._execute(self.agent)
+
+    async def recover(self, _run, *, after=None):
+        if after is None:
+            return await self._execute(self.agent)
+        last = (await self._units(self.agent))[after - 1]
+        branch = await self.agent.fork("cut", at=last.ended_seq)
+        assert len(await self._units(branch)) == after
+        return await self._execute(branch)
+
+    async def _execute(self, agent):
+        async def program(_):
+            raise CrashError((await self.start()).output)
+
+        with pytest.raises(CrashError) as crash:
+            await agent.run(program)
+        return EngineRun(agent.branch, crash.value.args[0], [each.name for each in await self._units(agent)])
+
+    async def _units(self, agent):
+        steps = [each async for each in agent.steps.list() if each.ended_seq and "/" in function_in(each.name)]
+        return sorted(steps, key=lambda each: each.ended_seq)
+
+
+@pytest.mark.slow
+class TestConformance(DurableEngineSuite):
+    @pytest.fixture
+    def anyio_backend(self):
+        return "asyncio"
+
+    @pytest.fixture
+    def engine(self, client):
+        return Engine(client)
