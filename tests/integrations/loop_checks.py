@@ -7,8 +7,8 @@ import pytest
 
 import tallystick
 from tallystick._model.digests import digest_of
-from tests.integrations.durable_scenario import shown_output, simulate, world
 from tests.integrations.durable_scenario import pay as pay_now
+from tests.integrations.durable_scenario import shown_output, simulate, world
 from tests.simulated.workflows.harness import has_status
 
 PROGRAM = {}

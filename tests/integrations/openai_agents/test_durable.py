@@ -82,6 +82,7 @@ class TestLoop(LoopChecks):
         return await answer(bot(pay, asks=asks), text, **options)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("on_stream", [None, lambda _: None])
 def test_an_agent_as_a_tool_repeats_nothing_after_its_approval(on_stream):
     model = calling("clerk", {"input": "buy"})
@@ -92,6 +93,7 @@ def test_an_agent_as_a_tool_repeats_nothing_after_its_approval(on_stream):
     assert set(world.begun.values()) == {1}
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("wrap", [lambda agent: agent, agents.handoff])
 def test_a_handoff_and_a_turn_of_the_last_agent_with_a_named_model(wrap):
     replies = [function_call("pay", {"amount": 3}, call_id="b"), assistant_message("paid"), assistant_message("bye")]
@@ -149,6 +151,7 @@ def test_the_approval_of_a_hosted_tool_is_a_question():
     assert model.calls[-1].input[-1]["approve"] is False
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("amount", [1, 100, "100"])
 async def test_a_function_asks_for_the_same_approvals_as_in_the_sdk(amount):
     async def is_large(_context, arguments, _id):
@@ -167,6 +170,7 @@ class Receipt(BaseModel):
     number: int
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     "output", [{"b": 1, "a": None}, (1, 2), Receipt(number=1), [agents.ToolOutputImage(file_id="f")], OSError(), "slow"]
 )
@@ -200,6 +204,7 @@ def test_a_tool_gives_the_final_output_with_its_type():
     assert execute(body) == 7
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("limit", [None, 1])
 def test_another_session_gets_equal_turns_once_each_although_its_answers_are_lost(limit):
     items = []

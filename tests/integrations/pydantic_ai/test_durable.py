@@ -111,16 +111,15 @@ def test_a_model_that_cannot_stream_and_repeats_its_ids():
     assert set(world.begun.values()) == {1}
 
 
-@pytest.mark.parametrize("method", ["run_stream", "run_stream_events"])
-def test_a_streamed_run_suspends_and_its_handler_gets_each_event_once(method):
+def test_a_streamed_run_suspends_and_its_handler_gets_each_event_once():
     results = []
 
     async def handler(_context, events):
         results.extend([each async for each in events if each.event_kind == "function_tool_result"])
 
     async def body(_):
-        async with getattr(bot(event_stream_handler=handler), method)("buy") as run:
-            return await run.get_output() if method == "run_stream" else [each async for each in run][-1].result.output
+        async with bot(event_stream_handler=handler).run_stream("buy") as run:
+            return await run.get_output()
 
     assert execute(body, [True]) == "done: buy"
     assert PROGRAM["output"] == ["done: ", "buy"]

@@ -3,11 +3,12 @@
 import pytest
 from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 
+import tallystick
 from tallystick.integrations.pydantic_ai import TallystickDurability
 from tallystick.runs.identity import function_in
 
 
-class CrashError(Exception):
+class CrashError(BaseException):
     """Leaves the run open, so that the next call replays it."""
 
 
@@ -41,7 +42,11 @@ class Engine:
         return EngineRun(agent.branch, crash.value.args[0], [each.name for each in await self._units(agent)])
 
     async def _units(self, agent):
-        steps = [each async for each in agent.steps.list() if each.ended_seq and "/" in function_in(each.name)]
+        steps = [
+            each
+            async for each in agent.steps.list()
+            if each.status is tallystick.StepStatus.COMPLETED and "/" in function_in(each.name)
+        ]
         return sorted(steps, key=lambda each: each.ended_seq)
 
 

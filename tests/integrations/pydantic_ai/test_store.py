@@ -9,6 +9,7 @@ from pydantic_ai.models.test import TestModel as ScriptedModel
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, _entries
+from tests.integrations.pydantic_ai.conftest import HAS_ADAPTER
 from tests.integrations.pydantic_ai.conversations import extend, said, saved, texts
 
 
@@ -219,5 +220,12 @@ def test_an_approval_is_given_by_a_second_process_on_a_folder(run_example):
     assert second == "refunding order 7\nOrder 7 is refunded.\nthe conversation has 4 messages\n"
 
 
+@pytest.mark.skipif(not HAS_ADAPTER, reason="the page begins with the adapter")
 def test_the_page(run_page):
     run_page("docs/integrations/pydantic-ai.md")
+
+
+@pytest.mark.skipif(HAS_ADAPTER, reason="this version is new enough")
+def test_the_adapter_says_which_version_it_needs():
+    with pytest.raises(ImportError, match=r"TallystickDurability needs Pydantic AI 2\.82"):
+        from tallystick.integrations.pydantic_ai import TallystickDurability  # noqa: F401

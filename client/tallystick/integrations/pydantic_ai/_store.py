@@ -39,6 +39,7 @@ from tallystick.integrations._connection import Connected, Connection, Store
 from tallystick.integrations._loops import SCOPES_WITH_LOOPS
 from tallystick.integrations._values import pack, unpack, unpack_all
 from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 
 T = TypeVar("T")
@@ -320,6 +321,8 @@ def _recording() -> Iterator[None]:
             calls = {_READ: scope, _SAVE: scope}
         elif scope in SCOPES_WITH_LOOPS and not scope.asked_done:  # After `done()`, a count identifies no save.
             calls = {_SAVE: scope}
+        elif scope in SCOPES_WITH_LOOPS:
+            warn_once("a plain run that uses done() can save a conversation's turn twice. Make it a workflow")
     _TO_RECORD.set(calls)
     try:
         with outside_runs():

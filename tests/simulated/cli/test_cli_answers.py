@@ -1,0 +1,30 @@
+"""What `tallystick answer ID no` gives the agent, for each kind of question."""
+
+import asyncio
+
+import pytest
+
+from tallystick._model.question_names import with_yes_and_no
+from tallystick.testing import SimCluster
+from tests.simulated.cli.test_cli_workflows import says as says
+
+
+@pytest.mark.parametrize(
+    ("schema", "answer", "warns"),
+    [
+        (None, False, False),
+        (with_yes_and_no({}, yes=["approve"], no=["reject"]), ["reject"], False),
+        ({"type": "string"}, "no", False),
+        ({}, "no", True),
+    ],
+)
+def test_a_bare_no_declines_or_warns(says, schema, answer, warns):
+    async def scenario(cluster):
+        async with cluster.connect() as client:
+            asking = asyncio.ensure_future(client.agent("ann").ask("Pay?", id="q", response_schema=schema))
+            await cluster.sleep(5)
+            said = await says(cluster, "answer", "q", "no")
+            assert (await asking, "counts as true" in said.err) == (answer, warns)
+
+    with SimCluster(nodes=1, seed=2) as cluster:
+        cluster.run(scenario, within_s=60)
