@@ -90,6 +90,20 @@ class Types:
         if name not in self._warned:
             self._log(name, self.loss(name, value, stored), remedy)
 
+    def log_gained_nulls(self, name: str, value: object, stored: JSON) -> None:
+        """Log once if a model inside of a value is stored with `null` for fields that it had left unset."""
+        if name in self._warned or not isinstance(stored, dict):
+            return
+        given = to_json(value, has_unset_nulls=False)
+        if isinstance(given, dict) and stored | given != stored:
+            self._warned.add(name)
+            logger.warning(
+                "%s: its %s has a model with unset fields, which the next step gets as fields that are set to None. "
+                'If that matters, store model_dump(mode="json", exclude_unset=True). Otherwise, pass None for them.',
+                self._shown,
+                _place(name),
+            )
+
     def _log(self, name: str, loss: Loss | None, remedy: str = "") -> None:
         if loss and name not in self._warned:
             self._warned.add(name)

@@ -77,32 +77,16 @@ class StepState:
         return made if len(made) <= STEP_OPERATIONS and cost_bytes(made) < cost_bytes(whole) else whole
 
     def _typed_json(self, guard: Guard | None) -> JSON:
-        after = whole = to_json(self.value)
+        after = to_json(self.value)
         if same(self._before, after):
             return self._stored
-        self._types.log_loss(STATE, self.value, whole, _REMEDY)
+        self._types.log_loss(STATE, self.value, after, _REMEDY)
+        self._types.log_gained_nulls(STATE, self.value, after)
         if guard is not None and not isinstance(self.value, dict):  # the next step needs the same types
             after = guard.redaction.value(after, keep_types=True)
         if hasattr(self.value, "model_dump"):
-            after = keep_unknown_fields(self._stored, after, [cast("type[Model]", type(self.value))])
-        else:
-            after = keep_unread_fields(self._stored, self._before, after)
-        given = to_json(self.value, has_unset_nulls=False)
-        if isinstance(whole, dict) and isinstance(given, dict) and (given := whole | given) != whole:
-            with suppress(Invalid):  # A model that was made without validation may need its nulls.
-                _typed(lean := _without_unset(after, whole, given), self._types)
-                return lean
-        return after
-
-
-def _without_unset(state: Any, whole: Any, given: Any) -> JSON:
-    """Return a state without the keys that `whole` has and `given` lacks, so that they are still unset when read."""
-    if whole != given and isinstance(state, dict) and isinstance(whole, dict) and isinstance(given, dict):
-        kept = (key for key in state if key in given or whole.get(key, True) is not None)
-        return {key: _without_unset(state[key], whole.get(key), given.get(key)) for key in kept}
-    if whole != given and all(isinstance(each, list) and len(each) == len(state) for each in (state, whole, given)):
-        return list(map(_without_unset, state, whole, given))
-    return cast("JSON", state)
+            return keep_unknown_fields(self._stored, after, [cast("type[Model]", type(self.value))])
+        return keep_unread_fields(self._stored, self._before, after)
 
 
 def _typed(stored: JSON, types: Types) -> object:

@@ -297,7 +297,7 @@ class Chat(BaseModel):
 
 
 @simulated()
-async def test_the_models_in_a_typed_state_gain_no_nulls(cluster, client):
+async def test_the_models_in_a_typed_state_are_stored_with_all_fields_and_warn(cluster, client, caplog):
     @tallystick.step
     async def say_in_chat(fields, state: Chat):
         state.said.append(Choice(reason="stop", **fields))
@@ -309,7 +309,8 @@ async def test_the_models_in_a_typed_state_gain_no_nulls(cluster, client):
     agent, stop = client.agent("a"), {"reason": "stop"}
     await agent.save({"said": [stop | {"newer": None}]})
     await agent.run(chat)
-    assert await agent.get_state() == {"said": [stop | {"newer": None}, stop, stop | {"text": None}], "title": None}
+    assert [each["text"] for each in (await agent.get_state())["said"]] == [None] * 3
+    assert caplog.text.count("has a model with unset fields") == 1
 
 
 @simulated()
