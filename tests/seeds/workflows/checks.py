@@ -106,7 +106,7 @@ def _messages(records: WorkflowRecords) -> Iterator[str]:
 
 
 def _timers(records: WorkflowRecords, clock_error_s: Callable[[float, float], float]) -> Iterator[str]:
-    """No sleep, timeout or delay is over before its time, counted from the first call."""
+    """No sleep, timeout or delay is over before its time, counted from the first call, or misses a timely message."""
     first: dict[tuple[str, str], Fact] = {}
     for fact in sorted(records.facts, key=lambda fact: fact.at_s):
         first.setdefault((fact.kind, fact.site), fact)
@@ -124,6 +124,13 @@ def _timers(records: WorkflowRecords, clock_error_s: Callable[[float, float], fl
     for name, set_s, length_s, fired_s in timers:
         if (early_s := set_s + length_s - fired_s) > clock_error_s(set_s, fired_s) + _ROUNDING_S:
             yield f"timers: {name} was over {early_s:.3f} s early"
+    for (kind, site), fact in first.items():
+        if kind == "got" and fact.action.startswith("receive ") and fact.value is None:
+            deadline_s = first["called", site].at_s + float(fact.action.split()[1])
+            taken = sum(each.at_s <= fact.at_s for each in records.taken(fact.agent))
+            for message in records.sent[fact.agent][taken : taken + 1]:
+                if deadline_s - records.stored_s.get(message, deadline_s) > clock_error_s(0, fact.at_s) + _ROUNDING_S:
+                    yield f"timers: {site} timed out, although {message} had come in time"
 
 
 def _schedule(runs: Sequence[RunInfo]) -> Iterator[str]:

@@ -69,6 +69,8 @@ class WorkflowRecords:
     complaints: list[str] = field(default_factory=list)
     stories: list[Story] = field(default_factory=list)
     sent: defaultdict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+    stored_s: dict[str, float] = field(default_factory=dict)
+    """The true time by which each message was stored."""
 
     def taken(self, agent: str) -> list[Fact]:
         """Return the first report of each site that has got a message, oldest first."""
@@ -218,6 +220,7 @@ class Users:
             self._sending[agent] += 1
             for _ in range(rng.choice((1, 1, 2))):
                 await answered(partial(self._client.agent(agent).send, sent[-1], key=sent[-1]))
+                self._records.stored_s.setdefault(sent[-1], self._clock())
             self._sending[agent] -= 1
 
     def _awaits_message(self, agent: str) -> bool:
