@@ -103,7 +103,7 @@ class RunStream:
                 await self._report(put, "failure", {"error": self._auth.redacted("run", run)["error"]})
 
     async def _report(self, put: Put, name: str, record: Record) -> None:
-        """Put an event unless it repeats the last one, which would tell the reader that something hidden changed."""
+        """Put an event unless it repeats the last one, which would reveal that something hidden changed."""
         if (data := encoded(record)) != self._reported.get(name):
             await put(frame(None, name, data))
             self._reported[name] = data
