@@ -234,7 +234,7 @@ class GraphTasks(BaseCallbackHandler):
             self.interrupted_steps.update(each.id for each in error.args[0])
         if has_failed := error is not None and not isinstance(error, GraphBubbleUp):
             with self._lock:
-                self.failed.setdefault(id(error), (cast("BaseException", error), part))
+                self.failed.setdefault(id(error), (error, part))
                 self._failed_names.setdefault((part.outer, part.request), []).append(scope.inside)
 
         def end() -> None:
