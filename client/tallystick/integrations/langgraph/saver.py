@@ -650,9 +650,11 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
 
         async def work(client: Client) -> None:
             for thread_id in ids:
-                await self._after_writes(client, thread_id, blocked_thread)
-                if strategy == "delete":
-                    await removal.delete_thread(client, self._names, thread_id)
+                if strategy != "delete" or self._in_flight.agents(self._names.thread(thread_id)):
+                    await self._after_writes(client, thread_id, blocked_thread)
+                if strategy == "delete":  # It is repeated if a write begins meanwhile.
+                    delete = partial(removal.delete_thread, names=self._names, thread_id=thread_id)
+                    await self._after_writes(client, thread_id, blocked_thread, delete)
                 else:
                     await removal.prune(client, self._names, self.serde, thread_id)
                 self._cache.drop_prefix(self._names.thread(thread_id))
