@@ -12,7 +12,7 @@ supervisor or run could acquire it first, and the paused run could not continue.
 Only if a pause runs out does the run take a new epoch, since a write of the pause may still be on its way. For the same
 reason, a pause with a write that got no answer is left to run out.
 
-A node tells a run when a pause is asked for. During the pause both sides poll, since no node sees the end of a step or
+A run watches for the request for a pause. During the pause both sides poll, since no node sees the end of a step or
 the death of a program.
 """
 
