@@ -639,8 +639,16 @@ class Client:
             Invalid: A workflow is of the wrong kind for this client. The asyncio client runs coroutine functions, and
                 the blocking client runs plain functions.
         """
-        return self._worker(
-            workflows, None, concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s, strict=strict
+        return Worker(
+            self._workflows,
+            workflow_log,
+            workflows,
+            blocking=None,
+            concurrency=concurrency,
+            prefix=prefix,
+            ttl_s=ttl_s,
+            grace_s=grace_s,
+            strict=strict,
         )
 
     def runs(
@@ -694,9 +702,17 @@ class Client:
         Raises:
             Invalid: A workflow is of the wrong kind for this client, as for `worker`.
         """
-        return await self._check_runs(
-            workflows, None, prefix=prefix, ignore=ignore, strict=strict, limit_s=limit_s, progress=progress
-        )
+        return await Checker(
+            self._workflows,
+            workflow_log,
+            workflows,
+            None,
+            prefix=prefix,
+            ignore=ignore,
+            strict=strict,
+            limit_s=limit_s,
+            progress=progress,
+        ).check_all()
 
     def schedules(self, *, prefix: str = "") -> AsyncGenerator[ScheduleInfo, None]:
         """Yield the schedules of the agents whose names begin with `prefix`, ordered by agent and name."""
@@ -867,14 +883,6 @@ class Client:
         from tallystick.contexts.writer_ids import WriterIdClient  # imports pycrdt, which few programs need
 
         return WriterIdClient(self._calls, namespace=self._namespace, actor=self._actor)
-
-    def _worker(self, workflows: Sequence[Workflow[Any]], blocking: Blocking | None, **options: Any) -> Worker:
-        return Worker(self._workflows, workflow_log, workflows, blocking=blocking, **options)
-
-    async def _check_runs(
-        self, workflows: Sequence[Workflow[Any]], blocking: Blocking | None, **options: Any
-    ) -> list[RunCheck]:
-        return await Checker(self._workflows, workflow_log, workflows, blocking, **options).check_all()
 
     async def _run_workflow(
         self,

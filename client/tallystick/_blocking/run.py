@@ -8,18 +8,22 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from tallystick._blocking.portal import unwrapped
+from tallystick._shared.calls import calls_of
+from tallystick.agents.workflow_agent import workflow_log
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid, Unavailable, Undecided
 from tallystick.runs.step_function import check_not_generator, is_async
+from tallystick.workflows.check import Checker
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Blocking
+from tallystick.workflows.store import WorkflowStore
+from tallystick.workflows.worker import Worker
 
 if TYPE_CHECKING:
     from tallystick._blocking.portal import Portal
     from tallystick._client import Client
     from tallystick.agents.agent import Agent
     from tallystick.workflows.values import RunCheck
-    from tallystick.workflows.worker import Worker
 
 ResultT = TypeVar("ResultT")
 
@@ -98,14 +102,24 @@ def sync_results(_agent: Any, portal: Portal, inner: Agent, children: Iterable[A
 
 def sync_worker(client: Any, portal: Portal, inner: Client, /, *workflows: Workflow[Any], **options: Any) -> Worker:
     """Return a worker that calls plain functions, each on a thread of its own and with a blocking agent."""
-    return inner._worker(workflows, _blocking(client, portal), **options)  # noqa: SLF001
+    return Worker(_store(inner), workflow_log, workflows, blocking=_blocking(client, portal), **options)
 
 
 def sync_check(
     client: Any, portal: Portal, inner: Client, /, *workflows: Workflow[Any], **options: Any
 ) -> list[RunCheck]:
     """Check the open runs against plain functions, which are called as a worker calls them."""
-    return portal.run(inner._check_runs(workflows, _blocking(client, portal), **options))  # noqa: SLF001
+    blocking = _blocking(client, portal)
+
+    async def check() -> list[RunCheck]:
+        return await Checker(_store(inner), workflow_log, workflows, blocking, **options).check_all()
+
+    return portal.run(check())
+
+
+def _store(client: Client) -> WorkflowStore:
+    calls = calls_of(client)
+    return WorkflowStore(calls, client.namespace, calls.actor)
 
 
 def _blocking(client: Any, portal: Portal) -> Blocking:

@@ -148,11 +148,11 @@ class Worker:
             finally:
                 self._serving.cancel()  # If the caller is cancelled, the leases run out.
 
-    async def _result_of(self, handle: RunHandle[JSON], number: int) -> JSON:
+    async def _result_of(self, handle: _RunHere, number: int) -> JSON:
         """Work until one run has ended, and return its result. An interruption doesn't wait for the step."""
         self._last_run, self._work.run = handle.id, number
         async with self:
-            tasks = [asyncio.create_task(each) for each in (handle._stored_result(), self.wait())]  # noqa: SLF001
+            tasks = [asyncio.create_task(each) for each in (handle.json_result(), self.wait())]
             try:
                 done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             except asyncio.CancelledError:
@@ -348,6 +348,10 @@ class _RunHere(RunHandle[JSON]):
         super().__init__(store, log.agent.name, run_id)
         self._steps, self._polled = log.agent.steps, ""
         self.ended_by = ""
+
+    async def json_result(self) -> JSON:
+        """Return the result as it is stored, which is how a calling run has to record it."""
+        return await self._stored_result()
 
     async def _ended(self) -> workflow_pb2.RunInfo:
         request = workflow_pb2.FollowRunRequest(agent=self._store.ref(self._agent), id=self._id)
