@@ -130,6 +130,7 @@ class LoopChecks:
         execute(lambda _: self.pay_once(pay))
         assert list(world.bank.values()) == [2]
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("price", [{"input_tokens": 1e6, "output_tokens": 2e6}, lambda _, a, b: a + 2 * b])
     def test_tools_get_their_attempts_and_money_is_reported(self, price):
         attempts = count(1)

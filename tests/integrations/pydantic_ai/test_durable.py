@@ -168,6 +168,7 @@ class OwnToolset(AbstractToolset):
     get_tools, call_tool = inner.get_tools, inner.call_tool
 
 
+@pytest.mark.long
 def test_a_toolset_of_another_kind_is_refused_unless_a_function_returns_it():
     def agent(toolset):
         return Agent(FunctionModel(respond), name="bot", toolsets=[toolset], capabilities=[TallystickDurability()])

@@ -59,3 +59,6 @@ class TestConformance(DurableEngineSuite):
     @pytest.fixture
     def engine(self, client):
         return Engine(client)
+
+    def marks(self, name):
+        return () if name == "Toolset" else (pytest.mark.long,)

@@ -332,7 +332,7 @@ def _recording() -> Iterator[None]:
 
 
 def _derive_ids(key: str, record: ConversationRecord, entries: Sequence[ConversationEntry]) -> None:
-    """Replace the random ids of a save, in the objects that `save` goes on to use, by those of every execution."""
+    """Replace the random ids of a save, in the objects that `save` continues to use, by those of every execution."""
     revision = uuid.uuid5(uuid.NAMESPACE_OID, key)
     vars(record)["revision"] = str(revision)
     for number, entry in enumerate(entries):
