@@ -134,7 +134,10 @@ class Waits:
         if isinstance(until, datetime):
             unix_ms = unix_ms_of("until", until)
             identity: JSON = {"until": unix_ms, "key": key}
-            came = partial(asyncio.sleep, 0, unix_ms)
+
+            async def came() -> int:
+                return unix_ms
+
             await self.recorded(
                 SLEEP, identity, None, lambda wait: self.waiting(replace(wait, until_unix_ms=unix_ms)), came
             )
