@@ -403,6 +403,7 @@ class _CallExchange:
         """The deadlines of the calls in `waiting`."""
         self._timer: asyncio.TimerHandle | None = None
         """Runs at the earliest deadline, even if that call was answered. One timer costs less than many."""
+        self._timer_s = 0.0  # The handle that uvloop gives for a time that has come has no `when`.
         self._loop = asyncio.get_running_loop()
         self._is_over = False
 
@@ -419,7 +420,7 @@ class _CallExchange:
         message = self.next_message(len(request))
         message.calls.add(id=call_id, method=path, request=request, timeout_ms=max(1, int(timeout_s * 1000)))
         self._ends_s[call_id] = ends_s = self._loop.time() + timeout_s
-        if self._timer is None or ends_s < self._timer.when():
+        if self._timer is None or ends_s < self._timer_s:
             self._set_timer(ends_s)
         try:
             if len(message.calls) == limits.MESSAGE_CALLS:
@@ -534,7 +535,7 @@ class _CallExchange:
     def _set_timer(self, ends_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_at(ends_s, self._expire)
+        self._timer, self._timer_s = self._loop.call_at(ends_s, self._expire), ends_s
 
     def _expire(self) -> None:
         """Fail the calls whose deadline has passed."""

@@ -85,10 +85,23 @@ class Types:
             self.log_loss("return", result, stored)
         return stored
 
-    def log_loss(self, name: str, value: object, stored: JSON, remedy: str = "") -> None:
+    def log_loss(self, name: str, value: object, stored: JSON, remedy: str = "", *, must_fit: bool = False) -> None:
         """Log once if the value of the parameter `name`, or of "return", will not come back as it is."""
         if name not in self._warned:
-            self._log(name, self.loss(name, value, stored), remedy)
+            self._log(name, self.loss(name, value, stored, must_fit=must_fit), remedy)
+
+    def log_if_unstable(self, name: str, value: object, stored: JSON | Shaped) -> None:
+        """Log once if `stored`, from which `value` was made, gives another value when a replay converts it again."""
+        if name in self._warned or self.is_json(name) or not isinstance(without_shape(stored), dict | list):
+            return
+        with suppress(ValueError, Invalid):
+            if to_json(value) != to_json(self.validate(name, stored)):
+                self._warned.add(name)
+                logger.warning(
+                    "%s gets another value in each replay, so the steps that take it are repeated. Its type makes up "
+                    "a field, as a default_factory does for an id or a time. Send that field, or fill it in a step",
+                    name if self._function is reader else f"{self._shown}: its {_place(name)}",
+                )
 
     def log_gained_nulls(self, name: str, value: object, stored: JSON) -> None:
         """Log once if a model inside of a value is stored with `null` for fields that it had left unset."""
@@ -176,7 +189,7 @@ class Types:
         adapter = self._adapter(wanted)
         return self._from_json.convert(wanted, value) if adapter is None else _validate(adapter, value)
 
-    def loss(self, name: str, value: object, stored: JSON | Shaped) -> Loss | None:
+    def loss(self, name: str, value: object, stored: JSON | Shaped, *, must_fit: bool = False) -> Loss | None:
         """Return the first part of a value that will not come back as it is, or None."""
         plain = without_shape(stored)
         is_plain = first_loss(value, plain) is None  # It is meant to get the type that its annotation asks for.
@@ -187,7 +200,7 @@ class Types:
             restored = self.validate(name, Shaped(copy, stored.shape) if isinstance(stored, Shaped) else copy)
             return first_lost_key(value, restored) if is_plain else first_loss(value, restored)
         except Exception:  # noqa: BLE001 - validators may raise anything; `convert` reports it once the value is stored
-            return None
+            return Loss(type(value).__qualname__, "", is_unreadable=True) if must_fit else None
 
     def _annotation(self, name: str) -> object:
         if name not in self._annotations:
@@ -219,13 +232,15 @@ def reader(what: str, as_type: object) -> Callable[[JSON], Any]:
 
     def read(stored: JSON) -> object:
         try:
-            return types.validate(what, stored, checks_json=True)
+            value = types.validate(what, stored, checks_json=True)
         except ValueError as error:
             raise Invalid(
                 f"{what} does not fit the type in `as_type`{types.unfit_fields(what, error)}. Catch this error to "
                 "continue without it, or pass a type that it fits",
                 reason=Reason.SCHEMA_VIOLATION,
             ) from None
+        types.log_if_unstable(what, value, stored)
+        return value
 
     return read
 

@@ -249,7 +249,8 @@ class Runs:
         """
         if self._scope is None:
             raise RuntimeError(
-                f"agent {self._agent.name!r} has no run: create the threads in the function that it runs"
+                f"agent {self._agent.name!r} has no run that a thread can join: create the threads in the function "
+                "that it runs. In a workflow, use agent.executor() or asyncio.to_thread"
             )
         CURRENT.set(self._scope)
 

@@ -20,9 +20,15 @@ class Loss(NamedTuple):
     given: str
     restored: str
     lacks_keys: bool = False
+    is_unreadable: bool = False
 
     def described(self, remedy: str) -> str:
         """Return what happens, and what to do about it. `remedy` says how to keep a type."""
+        if self.is_unreadable:
+            return (
+                f"a value of type {self.given} whose JSON doesn't fit its annotation, so the next step that takes it "
+                "will fail. Assign only valid values, and give each field the same alias for reading and writing"
+            )
         if self.lacks_keys:
             return (
                 "a dict with keys that its annotation doesn't list, and a run gets it without them. "

@@ -80,7 +80,7 @@ class StepState:
         after = to_json(self.value)
         if same(self._before, after):
             return self._stored
-        self._types.log_loss(STATE, self.value, after, _REMEDY)
+        self._types.log_loss(STATE, self.value, after, _REMEDY, must_fit=True)
         self._types.log_gained_nulls(STATE, self.value, after)
         if guard is not None and not isinstance(self.value, dict):  # the next step needs the same types
             after = guard.redaction.value(after, keep_types=True)

@@ -37,7 +37,7 @@ _QUIET_S: Final = 2.0
 _LONGEST_S: Final = 60.0
 """The same, whatever its tasks are doing."""
 _LOOK_AGAIN_S: Final = 0.1
-_PLACE, _ENDED, _CONTINUED, _OWN = "place", "ended", "continued", "own"
+_PLACE, _ENDED, _CONTINUED, _OWN, _LEFT = "place", "ended", "continued", "own", "left"
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,8 @@ class Cancellation:
         self._threads.on_passed = self._interrupt_waits_soon
         self._retries = stored.retries
         """How often the run had been retried when its code first got the cancel."""
-        self._open: dict[str, None] = {}
+        self._open: dict[str, int] = {}
+        """For each call in progress outside steps, the cancels that its task had before. A `TaskGroup` leaves one."""
         self._returned = 0
         self._returned_s = 0.0
         self._to_reach: set[str] = set()
@@ -128,7 +129,7 @@ class Cancellation:
         if self._code.is_blocking or call.caller.is_thread:
             self._tasks[call.name] = POOL_TASK.get()
         if not inside:
-            self._open[call.key] = None
+            self._open[call.key] = _cancels_of_task()
         if call.name == self._last_kept:
             self._last_kept = ""
 
@@ -231,14 +232,23 @@ class Cancellation:
             self._add_note(_CONTINUED, call.key)
 
     def note_cancel(self, call: Call) -> None:
-        """Remember a call that the cancel has ended. Its result may be stored all the same, and must not count."""
-        if self.is_delivered and call.key in self._open:
+        """Remember a call that the cancel has ended. Its result may be stored all the same, and must not count.
+
+        Also remember one that the function has left under a time limit, since a later cancel belongs behind that call.
+        """
+        if call.key not in self._open:
+            return
+        is_left = self._code.main is asyncio.current_task() and _cancels_of_task() > self._open[call.key]
+        if self.is_delivered:
             self._add_note(_ENDED, call.key)
+        elif is_left and not self._suspension.over.done():
+            self._add_note(_LEFT, call.key)
 
     def note_if_own(self, call: Call, error: BaseException) -> None:
         """Remember a `CancelledError` of a step that nobody has cancelled. A replay must not put the cancel there."""
-        task, is_over = asyncio.current_task(), self.is_delivered or self._suspension.over.done()
-        if task and not (task.cancelling() or is_over or call.has_lost or call.caller.scope.inside):
+        is_cancelled = _cancels_of_task() > self._open.get(call.key, 0)
+        is_over = call.key in self._reached or self._suspension.over.done()
+        if not (is_cancelled or is_over or call.has_lost or call.caller.scope.inside):
             self._raised_by(call, error, self._scope.run.replay.notes.add(CANCELLED, _own_key(call), {}))
 
     def as_raised(self, error: BaseException) -> BaseException:
@@ -340,11 +350,12 @@ class Cancellation:
         if not self._is_replaying:
             return True
         code, quiet_s = self._code, self._loop.time() - self._returned_s
+        will_leave = self._last_kept and any(self._note(_LEFT, key) for key in self._held)
         if quiet_s >= _LONGEST_S:
-            if self._last_kept and not self._held:
+            if will_leave or (self._last_kept and not self._held):
                 self._warn_of_other_place()
             return True
-        if self._suspension.calls > len(self._held):
+        if will_leave or self._suspension.calls > len(self._held):
             return False
         is_expected = self._earlier is not None or (self._last_kept and not code.is_main_in_call)
         if is_expected and code.may_continue():
@@ -388,6 +399,10 @@ class Cancellation:
             "place where it had been, so its cleanup may differ. Either its code has changed, or it waits for "
             "something outside steps: put slow work into steps, and use agent.sleep for timers"
         )
+
+
+def _cancels_of_task() -> int:
+    return task.cancelling() if (task := asyncio.current_task()) else 0
 
 
 def _own_key(call: Call) -> str:

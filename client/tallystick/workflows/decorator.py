@@ -83,14 +83,19 @@ class Workflow(Generic[ResultT]):
         return functools.partial(self.function, *bound.args, **bound.kwargs)
 
     def _argument(self, name: str, stored: Any, *, is_strict: bool) -> object:
+        given = stored.value if isinstance(stored, Input) else stored
         try:
             if isinstance(stored, Input):
-                return self.types.fit(name, stored.value, stored.text)
-            return self.types.validate(name, stored, checks_json=is_strict)
+                value = self.types.fit(name, stored.value, stored.text)
+            else:
+                value = self.types.validate(name, stored, checks_json=is_strict)
         except ValueError as error:
             if not is_strict:
-                return self.types.unfit(name, stored.value if isinstance(stored, Input) else stored, error)
+                return self.types.unfit(name, given, error)
             detail = self.types.unfit_fields(name, error)
+        else:
+            self.types.log_if_unstable(name, value, given)
+            return value
         raise Invalid(
             f"workflow {self.name}: the argument {name!r} does not fit its annotation{detail}. "
             "Start a run with another value",
