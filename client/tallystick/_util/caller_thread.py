@@ -53,13 +53,17 @@ def run_with_callbacks(
         if_cancelled: returns the error to raise if the coroutine was cancelled.
     """
     errands: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-    errors: list[Exception] = []
+    errors: list[BaseException] = []
 
     async def run() -> T:
         try:
             return await make(CallerThread(loop, errands.put))
         except Exception as error:
             errors.append(error)  # asyncio replaces some errors on their way between threads, even by a cancel.
+            raise
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) and not task.cancelling():  # It is the error of a callback.
+                errors.append(error)
             raise
 
     future = submit(run())
@@ -101,7 +105,7 @@ class CallerThread:
         """Run a function on the caller's thread. Exceptions such as KeyboardInterrupt are raised there."""
         try:
             result = function()
-        except Exception as error:  # noqa: BLE001 - it is raised where the function was called
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the coroutine gets it
             self._loop.call_soon_threadsafe(_fail, answer, error)
         else:
             self._loop.call_soon_threadsafe(_answer, answer, result)
@@ -123,7 +127,7 @@ def _answer(future: asyncio.Future[object], result: object) -> None:
         future.set_result(result)
 
 
-def _fail(future: asyncio.Future[object], error: Exception) -> None:
+def _fail(future: asyncio.Future[object], error: BaseException) -> None:
     if isinstance(error, StopIteration):  # No future takes it, so it is replaced as in a coroutine.
         cause, error = error, RuntimeError("the function raised StopIteration")
         error.__cause__ = cause
