@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import random
 import shutil
 import tempfile
@@ -57,6 +58,10 @@ WITHIN_S: Final[float] = DefaultSeconds(3600.0)
 _SMALL_SETTINGS: Final = {"journal_segment_bytes": 2048}
 _SMALL_ENTRIES: Final = 5
 _SMALL_BYTES: Final = 2048
+_COLLECT_EVERY: Final = 8
+"""Garbage is collected after this many clusters. Python would keep over a hundred, since its collector is off in each,
+and `asyncio.all_tasks` would pass all of their tasks."""
+_entered: Final = itertools.count(1)
 _GRPC_EVERY: Final = 4
 """One node in this many uses only gRPC for messages and calls, as in older versions. The seed selects it."""
 _OVER_GRPC: Final = {"peer_frames_address": None, "client_frames_address": None}
@@ -131,6 +136,8 @@ class SimCluster(Clients):
         if self.folder is not None:
             raise RuntimeError("this cluster was used before: make another")
         self._collected_garbage = gc.isenabled()
+        if self._collected_garbage and next(_entered) % _COLLECT_EVERY == 0:
+            gc.collect()
         gc.disable()
         memory = Path("/dev/shm")  # noqa: S108 - a folder of ours is made in it, by mkdtemp
         self.folder = Path(tempfile.mkdtemp(prefix="tallystick-sim-", dir=memory if memory.is_dir() else None))
