@@ -45,6 +45,7 @@ async def cancel_when_suspended(client, workflow, *args):
             await run.result()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_cancel_reaches_the_cleanup_behind_a_call_that_has_timed_out(cluster, client):
     for kind in ("step", "wait", "anyio"):
