@@ -11,13 +11,14 @@ import itertools
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.equal_calls import Origin, Origins
-from tallystick.runs.identity import ONCE, STEP, call_digest, call_parts, function_in, stored_label
+from tallystick.runs.identity import ASK, ONCE, STEP, call_digest, call_parts, function_in, stored_label
 from tallystick.runs.log import RunLog, returning
 from tallystick.runs.notes import DIVERGED, KEPT, Notes
 from tallystick.runs.scope import Caller, Scope
@@ -82,10 +83,21 @@ class Divergence:
             return
         if stored.step and stored.step.is_completed:
             self._seen_seqs[task] = max(call.after_seq, stored.step.ended_seq)
+            for name in self._kept_inside.get(stored.id, ()):
+                call.caller.scope.record_call(name)
         self.asked_s = asyncio.get_running_loop().time()
         self._stored.was_asked(stored)
         if (note := self._notes.get(DIVERGED, stored.id)) is not None:
             self._notes.withdraw([note])
+
+    @cached_property
+    def _kept_inside(self) -> dict[str, list[str]]:
+        """By the id of a step, the stored calls that a person has let the calls inside it keep."""
+        found: dict[str, list[str]] = {}
+        for note in self._notes.of_kind(KEPT):
+            for outer in note.value.get("outer", ()):
+                found.setdefault(outer, []).append(note.value["stored"])
+        return found
 
     async def check(self, call: Call) -> bool:
         """Warn, or hold the run, if a new effect passes over a stored one. Return False if there was no such one."""
@@ -109,6 +121,26 @@ class Divergence:
         for note in self._notes.of_kind(DIVERGED):
             if any(map(scope.asked.isdisjoint, note.value.get("unless_asked", ()))):
                 logger.warning("%s", note.value["warning"])
+
+    async def unasked(self, scope: Scope) -> list[StoredCall]:
+        """Return the calls of earlier executions that the run's code has not asked for, and that still count."""
+        stored = self._stored
+        labels = {call_parts(name)[0]: None for name, each in stored.by_name.items() if each.id not in scope.asked}
+        labels.pop(ASK, None)  # No replay asks again whether a step has happened.
+        return [each for label in labels for each in await stored.unasked(scope, label) if self.is_open(each)]
+
+    async def warn_of_unasked(self, scope: Scope) -> None:
+        """Warn if the run's function has returned without asking for a stored effect, whatever change has caused it."""
+        effects = [each for each in await self.unasked(scope) if each.origin.effect and not each.origin.in_handler]
+        if left := [each for each in effects if await self.may_have_happened(each)]:
+            warning = (
+                f"a run of agent {self._agent} has ended without asking for its stored call of "
+                f"{', '.join(sorted({function_in(each.name) for each in left}))}. If another call has taken its "
+                "place, that effect has happened twice. `tallystick agent steps` lists the calls"
+            )
+            logger.warning("%s", warning)
+            self._notes.add(DIVERGED, left[0].id, {"new": "", "warning": warning})
+            await self._notes.write()
 
     def is_open(self, stored: StoredCall, call: Call | None = None) -> bool:
         """Return False for a stored call that nobody need ask for: it was replaced, or `done()` may have skipped it."""
@@ -169,15 +201,16 @@ class Divergence:
 
     async def _of_changed_step(self, call: Call) -> list[StoredCall]:
         """Return the calls that a step made with `once_per`, and the effects of steps that no longer exist."""
-        if call.step is None:
+        if call.effect != STEP:
             return []
         scope, own = call.caller.scope, self._stored.with_label(call.label)
-        found = await self._stored.made_once(scope, call.step) if call.step.step.name else []
+        found = await self._stored.made_once(scope, call.step) if call.step and call.step.step.name else []
         for label in self._stored.undefined_labels():
             if own and own[0].seq <= self._stored.with_label(label)[0].seq:
                 continue  # The step had its name before that one was called.
             if unasked := await self._stored.unasked(scope, label):
-                same = call_digest(label, scope.inside, call.step.identity)  # 0.3.0 didn't store what is an effect.
+                # 0.3.0 didn't store what is an effect.
+                same = call.step and call_digest(label, scope.inside, call.step.identity)
                 found += [each for each in unasked if each.origin.effect == STEP or call_parts(each.name)[1] == same]
         return found
 
@@ -217,6 +250,11 @@ class Divergence:
                 ". The stored call doesn't say whether it was made inside another step. If it was, and the code is "
                 "unchanged, this is a different call, which should be made"
             )
+        if call.caller.handling is None and all(each.origin.in_handler for each in passed):
+            problem += (
+                ". The stored call was made while an error was being handled. If it only reported that error or "
+                "cleaned up, this is a different call, which should be made"
+            )
         decision = await self.decide(call, passed, problem) if self.decide else None
         if decision is None:
             self._warn(call, passed, problem)
@@ -242,7 +280,7 @@ class Divergence:
 
     async def _keep(self, call: Call, stored: StoredCall) -> None:
         """Give a call the name, and so the result and the effect key, of a stored one."""
-        self._notes.add(KEPT, digest_of(call.name), {"stored": stored.name})
+        self._notes.add(KEPT, digest_of(call.name), {"stored": stored.name, "outer": Origin.of(call.cause).outer_ids})
         call.caller.scope.record_call(stored.name)
         await self._notes.write()
         if (found := await self._log.find(stored.name)) is not None and found.is_completed:

@@ -40,6 +40,7 @@ class Origin:
         effect, identified_by, identity: as in `Call`.
         outer_done: for an effect inside a step that follows a "no" of `done()`, that step's `MADE_FOR/SITE/WITHIN`.
         classes, run_classes: the classes in the arguments of the step and of a plain run; see `identity.classes_in`.
+        in_handler: "1" for an effect that was made while an exception was being handled.
     """
 
     made_for: str = ""
@@ -54,6 +55,7 @@ class Origin:
     outer_done: str = ""
     classes: str = ""
     run_classes: str = ""
+    in_handler: str = ""
 
     @property
     def outer_ids(self) -> list[str]:

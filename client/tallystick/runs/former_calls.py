@@ -47,7 +47,11 @@ async def find_former(call: Call, run: str, stored: StoredCalls, origins: Origin
     step_call, scope = call.step, call.caller.scope
     # After `done()` the counts say nothing about the order, so a former call comes first.
     is_stored = not scope.asked_done and call_name(run, call.label, call.digest, call.count) in stored.by_name
-    if step_call is None or is_stored or not (stored.has_label(call.label) and _may_have_changed(step_call)):
+    if (
+        step_call is None
+        or is_stored
+        or not (stored.may_have_unasked(scope, call.label) and _may_have_changed(step_call))
+    ):
         return None
     if not (unasked := await stored.unasked(scope, call.label)):
         return None

@@ -14,11 +14,12 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import PurePath
-from typing import Final
+from typing import Any, Final
 
 from tallystick._model.conversion import argument_json
 from tallystick._model.digests import digest_of
@@ -159,22 +160,22 @@ def class_mark(kind: type) -> str:
     return digest_of(kind.__name__)[:6]
 
 
-def classes_in(values: Iterable[object]) -> str:
+def classes_in(values: Iterable[Any]) -> str:
     """Return the marks of the classes in arguments that become JSON objects, or "" if there are too many to store."""
     kinds, seen, left = set[type](), dict[int, object](), list(values)
-    while left:
-        if (kind := type(value := left.pop())) in _SCALARS or id(value) in seen:
-            continue
-        seen[id(value)] = value
-        if isinstance(value, list | tuple):
-            left += value
-        elif isinstance(value, Mapping):
-            kinds.add(dict)
-            left += value.values()
-        elif dataclasses.is_dataclass(kind) or hasattr(kind, "model_fields"):
-            kinds.add(kind)
-            names = getattr(kind, "model_fields", None) or getattr(kind, "__dataclass_fields__", ())
-            left += [getattr(value, name, None) for name in names]
+    while level := {id(each): each for each in left if type(each) not in _SCALARS and id(each) not in seen}:
+        seen |= level
+        left = []
+        for kind, alike in itertools.groupby(level.values(), type):  # A list of messages needs one look at their class.
+            if issubclass(kind, list | tuple):
+                left += itertools.chain.from_iterable(alike)
+            elif issubclass(kind, Mapping):
+                kinds.add(dict)
+                left += itertools.chain.from_iterable(map(kind.values, alike))
+            elif dataclasses.is_dataclass(kind) or hasattr(kind, "model_fields"):
+                kinds.add(kind)
+                names = getattr(kind, "model_fields", None) or getattr(kind, "__dataclass_fields__", ())
+                left += [getattr(each, name, None) for each in alike for name in names]
     return ",".join(sorted(map(class_mark, kinds))) if len(kinds) <= _CLASSES else ""
 
 

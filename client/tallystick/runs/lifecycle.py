@@ -198,6 +198,8 @@ class Runs:
                 await _store_error(self._agent, name, error)
                 raise
             replay.warn_if_past_cancel(scope)
+            if found.earlier:
+                await replay.divergence.warn_of_unasked(scope)
             if child is not None:
                 await child.keep(name, call.result)
             await self._end(name, log, lease, may_have_questions=asking.has_asked or _has_questions(lease))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from contextlib import suppress
 from typing import Final
 
 from tallystick._inspection.closures import has_other_closure
@@ -11,7 +12,7 @@ from tallystick._model.json import JSON
 from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
-from tallystick.runs.identity import STEP
+from tallystick.runs.identity import STEP, function_name
 from tallystick.runs.log import returning
 from tallystick.runs.replay import Call, Invoke, Replay
 from tallystick.runs.retry import GiveUp
@@ -53,8 +54,10 @@ class OnceSteps:
         ):
             pitfalls.object_differs(f"the result of step {step.label}", fields)
         described = Call(caller, step.label, digest_of([name, caller.scope.inside]), name)
-        if self._replay.stored.has_label(step.label):  # The run made those calls before the step had `once_per`.
-            described.effect = STEP
+        stored = self._replay.stored
+        with suppress(Invalid):  # A lambda was no step before it had a name.
+            if stored.by_name and (stored.has_label(step.label) or stored.has_label(function_name(step.function))):
+                described.effect = STEP  # The run made those calls before the step had `once_per`.
         return described
 
     def make(self, call: Call, step_call: StepCall, invoke: Invoke) -> Awaitable[JSON]:

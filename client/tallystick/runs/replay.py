@@ -338,7 +338,9 @@ class Replay:
         if call.step and not {dict, list}.isdisjoint(map(type, call.step.given.values())):
             classes = classes_in(call.step.arguments[name] for name in call.step.identity)
         place = caller.made_for, site, call.module, self._module, caller.within, outer
-        origin = Origin(*place, call.effect, call.identified_by, call.identity, outer_done, classes, self._classes)
+        effect = call.effect, call.identified_by, call.identity, outer_done
+        in_handler = "1" if call.effect and caller.handling is not None else ""
+        origin = Origin(*place, *effect, classes, self._classes, in_handler)
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
         wait = scope.counts.next(f"{call.digest}:{count}") if call.is_question else 1

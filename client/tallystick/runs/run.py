@@ -188,7 +188,8 @@ class Run:
         if step.takes_key and not CURRENT.is_narrowed:
             pitfalls.check_effect_in_graph(step.label)
         if step.identified_by is None:
-            call.effect = STEP if step.takes_key or self.replay.reads_key(step.label) else ""
+            is_write = self.workflow and step.takes_state
+            call.effect = STEP if step.takes_key or is_write or self.replay.reads_key(step.label) else ""
         elif step.takes_key:
             call.effect, call.identified_by, call.identity = STEP, digest_of([*step.identified_by]), digest_of(identity)
         if step.name is None:

@@ -64,6 +64,7 @@ class StoredCalls:
         self._once: dict[str, list[StoredCall]] = {}
         self._earlier: dict[str, list[StoredCall]] = defaultdict(list)
         self._inside: dict[tuple[str, str], dict[StoredCall, None]] = defaultdict(dict)
+        self._asked: dict[str, int] = defaultdict(int)
         self._labels: set[str] = set()
         self._watchers: dict[str, list[asyncio.Event]] = defaultdict(list)
         self._reading = asyncio.Lock()
@@ -97,6 +98,15 @@ class StoredCalls:
     def has_label(self, label: str) -> bool:
         """Return whether an earlier execution made a call with this label."""
         return stored_label(label) in self._earlier
+
+    def may_have_unasked(self, scope: Scope, label: str) -> bool:
+        """Return False if the code is surely past all calls of earlier executions with this label. It reads nothing."""
+        calls = self.with_label(label)
+        if scope.inside:
+            return bool(calls)
+        while (asked := self._asked[label]) < len(calls) and calls[asked].id in scope.asked:
+            self._asked[label] += 1
+        return asked < len(calls)
 
     def with_label(self, label: str) -> list[StoredCall]:
         """Return the calls of earlier executions that have a label, in the order in which they began."""

@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn, cast
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.leases.lease import ClaimedLease
-from tallystick.runs.identity import ASK, CHILD, STEP_LABELS, call_parts
+from tallystick.runs.identity import CHILD, STEP_LABELS, call_parts
 from tallystick.runs.log import AgentLog
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
@@ -26,7 +26,7 @@ from tallystick.v1 import workflow_pb2
 from tallystick.workflows.code import suspended
 from tallystick.workflows.control import WAITS, WorkflowControl
 from tallystick.workflows.decorator import Workflow
-from tallystick.workflows.execution import Blocking, Execution
+from tallystick.workflows.execution import Blocking, Execution, own_frames
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import STATUSES, RunCheck, RunStatus
@@ -146,8 +146,8 @@ class _DryExecution(Execution):
         run.has_run_before = bool(run.started_unix_ms)
         log, writer = checker.open_log(store, run.agent), OutputWriter(store)
         super().__init__(run, workflow, log, lease, writer, checker.blocking, lambda: None, is_strict=checker.strict)
-        parts = self._output, self._code, self.suspension, self.cancellation
-        self._replay.control = self._dry = _DryControl(run, store, log, *parts)
+        parts = self._step_output, self._delays, self._code, self.suspension, self.cancellation
+        self._replay.control = self._dry = _DryControl(run, store, *parts)
         self._limit_s, self._has_tried_write = checker.limit_s, False
         awaits = run.wants_message or run.questions or run.awaited or run.due_unix_ms > found.now_unix_ms
         self._was_waiting = run.status == workflow_pb2.RUN_STATUS_WAITING and bool(awaits) and not run.cancel
@@ -157,6 +157,7 @@ class _DryExecution(Execution):
         run = self._stored
         result, arguments = RunCheck(run.agent, run.id, run.workflow), await self.store.load(run.arguments)
         agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
+        self.run.given_agent = agent
         try:
             function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict)
         except (TypeError, Invalid) as error:
@@ -198,8 +199,10 @@ class _DryExecution(Execution):
                 break
             if code.done():
                 error = None if code.cancelled() else code.exception()
-                is_early = isinstance(error, Exception) and (self._was_waiting or await self._unasked())
-                return f"its replay fails with {type(error).__name__}" if is_early else ""
+                if not (isinstance(error, Exception) and (self._was_waiting or await self._unasked())):
+                    return ""
+                place = "".join(f" at {each.filename}:{each.lineno}" for each in own_frames(error)[-1:])
+                return f"its replay fails with {type(error).__name__}{place}"
             if asked != len(self._scope.asked):
                 asked, since_s, quiet_looks = len(self._scope.asked), now_s(), 0
             elif now_s() - since_s >= self._limit_s:
@@ -220,12 +223,7 @@ class _DryExecution(Execution):
         return next((each for each in new if each not in WAITS), new[0] if new and or_wait else "")
 
     async def _unasked(self) -> list[StoredCall]:
-        stored, is_open = self._replay.stored, self._replay.divergence.is_open
-        labels = {
-            call_parts(name)[0]: None for name, each in stored.by_name.items() if each.id not in self._scope.asked
-        }
-        labels.pop(ASK, None)  # No replay asks again whether a step has happened.
-        return [each for label in labels for each in await stored.unasked(self._scope, label) if is_open(each)]
+        return await self._replay.divergence.unasked(self._scope)
 
     async def _unasked_effects(self) -> list[StoredCall]:
         divergence, unasked, stored = self._replay.divergence, await self._unasked(), self._replay.stored.by_name
@@ -238,7 +236,10 @@ class _DryExecution(Execution):
     def _is_effect(self, stored: StoredCall) -> bool:
         origin, label = stored.origin, call_parts(stored.name)[0]
         if origin.identified_by:
-            return bool(origin.outer) or label not in STEP_LABELS  # The step around it, or its name, may have changed.
+            # The step around it, its name, or the values that identify it may have changed.
+            known = self._replay.stored.by_name
+            is_passed = any(each.label == label and each.name not in known for each in self._dry.stopped)
+            return bool(origin.outer) or label not in STEP_LABELS or is_passed
         if origin.effect or self._replay.reads_key(label):
             return True
         if origin.outer:

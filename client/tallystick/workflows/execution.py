@@ -330,6 +330,8 @@ class Execution:
             await self.suspension.check_not_over()
             if self.cancellation.was_missed():  # An earlier execution may have cleaned up.
                 return workflow_pb2.RUN_STATUS_CANCELLED, None
+            if self._stored.has_run_before:
+                await self._replay.divergence.warn_of_unasked(scope)
             if test := UNDER_TEST.get():
                 test.results[self.agent[1], self.id] = result
             return workflow_pb2.RUN_STATUS_DONE, self._workflow.types.result_json(result)
@@ -382,12 +384,11 @@ class Execution:
         forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)
         children = [] if isinstance(error, GiveUp) else await self.children.that_ended(failures)
         await self._replay.notes.write()
-        raised, frames = error, traceback.extract_tb(error.__traceback__)
+        raised, own = error, own_frames(error)
         if isinstance(error, GiveUp):
             error = error.error
         if not isinstance(error, Exception):
             error = RuntimeError(f"workflow {self._workflow.name} ended with {type(error).__name__}")
-        own = [frame for frame in frames if not _NOT_THE_WORKFLOWS.search(frame.filename.replace("\\", "/"))]
         what = error_line(error, self._calls.guard, raised)
         logger.warning("run %s of agent %s has failed with %s", self.id, self.agent[1], what)
         if test := UNDER_TEST.get():
@@ -483,6 +484,12 @@ class Execution:
                     await self._tell_node(deadline_unix_ms=self._stored.deadline_unix_ms)
                 await self.waits.sleep_until(self._stored.deadline_unix_ms)
                 await self.store.write(lambda stub: stub.CancelRun, request)
+
+
+def own_frames(error: BaseException) -> list[traceback.FrameSummary]:
+    """Return the part of an error's traceback that is in the workflow's code."""
+    frames = traceback.extract_tb(error.__traceback__)
+    return [frame for frame in frames if not _NOT_THE_WORKFLOWS.search(frame.filename.replace("\\", "/"))]
 
 
 def current_execution() -> Execution | None:

@@ -328,7 +328,7 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
         return (await store.start(request, arguments)).run.id
 
     identity: list[JSON] = [store.namespace, request.agent.agent, request.workflow, given_id, arguments.identity]
-    return cast("str", await recorded("agent.start", identity, write, target=None if given_id else identity[:3]))
+    return cast("str", await recorded("agent.start", identity, write, target=identity[:3]))
 
 
 async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, given_key: str | None) -> None:

@@ -1,0 +1,154 @@
+"""A call that takes the place of a stored effect is held or reported, and unchanged code raises no alarm."""
+
+import pytest
+
+import tallystick
+from tallystick.runs import former_calls
+from tallystick.runs.identity import STEP_LABELS
+from tests.simulated.workflows.harness import has_status, simulated
+from tests.simulated.workflows.test_check_runs import checked, repeated, waiting
+from tests.simulated.workflows.test_deploys import (
+    _first_version,  # noqa: F401 - a fixture
+    bank,
+    before_deploy,
+    code,
+    deployed,
+    finished,
+    is_held,
+    pay,
+    paying,
+    think,
+)
+
+pytestmark = pytest.mark.slow
+
+identified = paying(identified_by="order")
+
+
+@tallystick.step
+async def remember(text, state):
+    state.setdefault("texts", []).append(text)
+
+
+@tallystick.step
+async def checkout(prompt):
+    return await pay(7, "")
+
+
+async def kept(client, run):
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        await run.resolve("keep")
+        await run.result(timeout_s=60)
+    assert not (await run.info()).warnings
+
+
+@simulated()
+async def test_a_step_with_state_is_an_effect(cluster, client):
+    await kept(client, await before_deploy(client, lambda _: remember(code.prompt)))
+    assert await client.agent("a").get_state() == {"texts": ["old"]}
+
+
+@pytest.mark.parametrize("old_id", [None, "child"])
+@simulated()
+async def test_a_child_with_an_id_is_an_effect(cluster, client, old_id):
+    async def body(agent):
+        await client.agent("b").start("other", code.prompt, id=old_id if code.prompt == "old" else "child")
+
+    run = await before_deploy(client, body)
+    assert repeated(*await client.check_runs(deployed, prefix="a")) == ["start"]
+    await kept(client, run)
+    assert len([each async for each in client.runs(prefix="b")]) == 1
+
+
+@simulated()
+async def test_a_step_that_gains_a_name_together_with_once_per_is_held(cluster, client):
+    async def charge(order, *, effect_key):
+        bank.append(order)
+
+    run = await before_deploy(client, lambda _: tallystick.step(charge)(7))
+    STEP_LABELS.remove("test_replaced_effects.charge")
+    code.body = lambda _: tallystick.step(name="charge-once", once_per="order")(charge)(7)
+    await kept(client, run)
+    assert bank == [7]
+
+
+@simulated()
+async def test_an_effect_that_was_never_asked_for_is_reported(cluster, client):
+    run = await before_deploy(client, lambda _: identified(code.prompt, ""))
+    assert repeated(await checked(client)) == ["pay"]
+    await finished(client, run)
+    (warning,) = (await run.info()).warnings
+    assert "without asking for its stored call of test_deploys.pay" in warning
+
+
+@simulated()
+async def test_a_plain_run_reports_such_an_effect_but_not_its_cleanup(cluster, client, caplog):
+    @tallystick.step
+    async def apologize(*, effect_key):
+        pass
+
+    async def body(agent):
+        await identified(code.prompt, "")
+        try:
+            return {"new": 1}[code.prompt]
+        except KeyError:
+            await apologize()
+            raise
+
+    with pytest.raises(KeyError):
+        await client.agent("a").run(body)
+    code.prompt = "new"
+    await client.agent("a").run(body)
+    assert "its stored call of test_deploys.pay. " in caplog.text
+
+
+@simulated()
+async def test_a_call_that_was_kept_inside_a_step_counts_as_part_of_that_step(cluster, client):
+    async def body(agent):
+        await checkout(code.prompt)
+        await agent.receive()
+        await agent.sleep(10)
+        await pay(8, "")
+
+    run = await before_deploy(client, body)
+    await client.agent("a").send("end")
+    await kept(client, run)
+    assert [order for order, *_ in bank] == [7, 8]
+
+
+@simulated()
+async def test_the_hold_of_a_retried_run_says_that_the_stored_call_handled_an_error(cluster, client):
+    async def body(agent):
+        try:
+            await agent.update({"status": {"new": "done"}[code.prompt]})
+        except KeyError:
+            await agent.update({"status": "failed"})
+            raise
+
+    code.body = body
+    async with client.worker(deployed, strict=True):
+        run = await client.agent("a").start(deployed)
+        await has_status(run, "failed")
+        code.prompt = "new"
+        await run.retry()
+        assert "while an error was being handled" in (await is_held(run)).detail
+
+
+@simulated()
+async def test_the_check_has_the_current_run_and_says_where_code_fails(cluster, client):
+    await waiting(client, lambda _: think(tallystick.current_run().agent.name))
+    assert (await checked(client)).is_unchanged
+    code.body = lambda _: 1 / 0
+    assert f"ZeroDivisionError at {__file__}:" in (await checked(client)).problem
+
+
+@simulated()
+async def test_new_steps_after_a_replay_are_not_searched_for_defaults(cluster, client, monkeypatch):
+    async def body(agent):
+        return [await think("before"), await agent.receive(), await think("after")]
+
+    run = await before_deploy(client, body)
+    await client.agent("a").send("end")
+    monkeypatch.delattr(former_calls, "_defaults")
+    assert await finished(client, run) == ["before", "go on", "after"]
