@@ -28,6 +28,7 @@ WINNER: Final = "winner"
 UNSEEN: Final = "unseen"
 UPCAST: Final = "upcast"
 DELAY: Final = "delay"
+BEGUN: Final = "begun"
 _FORGOTTEN: Final = "forgotten"
 _KINDS: Final = {
     NOTE + kind: kind
@@ -45,6 +46,7 @@ _KINDS: Final = {
         KEYED,
         HELD,
         DELAY,
+        BEGUN,
         _FORGOTTEN,
     )
 }

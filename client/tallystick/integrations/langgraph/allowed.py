@@ -131,7 +131,7 @@ class Warnings:
                 blocked,
                 "it may not create, so loading this thread will fail",
                 f"If they are yours, add `allowed_types=[{', '.join(name for _, name in blocked)}]` to "
-                "`TallystickSaver(...)`",
+                "`TallystickSaver(...)` or `run_graph(...)`",
             )
         if hidden := [name for name in new if name not in blocked and not found[name] and _imported(name) is None]:
             self._warn(

@@ -36,6 +36,8 @@ from tallystick.workflows.execution import Execution
 from tallystick.workflows.values import Suspended
 
 _NS: Final = "langgraph_checkpoint_ns"
+_SETTLE_S: Final = 60.0
+"""How long an error or interrupt waits for the work beside it."""
 _TASK_IDS: Final = re.compile(r":[^|]*")
 
 
@@ -48,6 +50,8 @@ class Part:
         outer: the scope that has called it.
         request: a digest of the call with its arguments, by which its retry is known.
         inner: the calls that it has begun.
+        runner: the asyncio task that executes it, unless it is on a thread or has failed.
+        asked_for: the ids of the tool calls that its own model calls have returned.
     """
 
     label: str
@@ -61,6 +65,10 @@ class Part:
     is_in_step: bool = False
     is_silent: bool = False
     has_tokens: bool = False
+    has_tools: bool = False
+    has_results: bool = False
+    runner: asyncio.Task[Any] | None = None
+    asked_for: set[str] = field(default_factory=set)
     timer: asyncio.TimerHandle | None = None
     inner: list[UUID] = field(default_factory=list)
 
@@ -71,6 +79,8 @@ class GraphTasks(BaseCallbackHandler):
     Attributes:
         failed: by the id of each error, the error and the innermost part that it has ended.
         interrupted_steps: the ids of the interrupts that were raised inside a step.
+        finished_with_tools: the ids of the finished tasks that have called a tool.
+        mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
     """
 
     run_inline = raise_error = True
@@ -78,6 +88,9 @@ class GraphTasks(BaseCallbackHandler):
     def __init__(self, scope: Scope, turn: str, options: LoopOptions) -> None:
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
         self.interrupted_steps: Final[set[str]] = set()
+        self.finished_with_tools: Final[set[str]] = set()
+        self.mixes_answers = False
+        self._interrupted: dict[str, Part] = {}
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
         self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
         self._parts: dict[object, Part] = {}
@@ -108,6 +121,17 @@ class GraphTasks(BaseCallbackHandler):
             for run_id in list(self._open):
                 self._end(run_id, asyncio.CancelledError())
 
+    async def settle(self, run_id: UUID, error: BaseException) -> None:
+        """Let the work beside a failed task finish. LangGraph would cancel it or leave it running, and repeat it."""
+        if (part := self._open.get(run_id)) and part.runner and isinstance(error, Exception):
+            own, part.runner = part.runner, None
+            beside = [self._open.get(each) for each in part.inner]
+            if not isinstance(error, GraphBubbleUp):
+                beside += [each for each in [*self._open.values()] if each.outer is part.outer]
+            runners = {each.runner for each in beside if each and each.runner} - {own}
+            if runners and not self._execution.suspension.waits:
+                await asyncio.wait(runners, timeout=_SETTLE_S)
+
     def on_chain_start(self, *_: Any, run_id: UUID, **event: Any) -> None:
         parent, outer = self._caller(event)
         if (metadata := event.get("metadata") or {}).get(_NS, parent.ns) == parent.ns:
@@ -121,13 +145,16 @@ class GraphTasks(BaseCallbackHandler):
             self._begin(run_id, parent, self._task(outer, metadata), None)
 
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **event: Any) -> None:
-        identity = event.get("tool_call_id") or event.get("inputs") or input_str
-        self._begin_call(run_id, event, f"tool/{serialized.get('name')}", identity, self._options.tool)
+        task, id_ = self._parts.get(self._caller(event)[0].ns, self._root), event.get("tool_call_id")
+        task.has_tools, task.retry = True, self._options.tool  # A retry of the task would repeat the tool.
+        # A task that has called the model itself gets other ids when it runs again.
+        identity = id_ if id_ and id_ not in task.asked_for else event.get("inputs") or input_str
+        self._begin_call(run_id, event, f"tool/{serialized.get('name')}", identity, self._options.tool).is_silent = True
 
     def on_llm_start(self, *_: Any, run_id: UUID, **event: Any) -> None:
         part = self._begin_call(run_id, event, "model", None, self._options.model)
         part.model = (event.get("metadata") or {}).get("ls_model_name") or ""
-        part.is_silent = TAG_NOSTREAM in (event.get("tags") or ())
+        part.is_silent |= TAG_NOSTREAM in (event.get("tags") or ())
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
         text = token if chunk is None else chunk.text
@@ -141,7 +168,10 @@ class GraphTasks(BaseCallbackHandler):
             reply = response.generations[0][0]
             if not part.has_tokens:
                 self.on_llm_new_token(reply.text, run_id=run_id)
-            if used := getattr(getattr(reply, "message", None), "usage_metadata", None):
+            message = getattr(reply, "message", None)
+            if not part.is_in_step and (task := self._parts.get(part.ns)):
+                task.asked_for.update(each["id"] for each in getattr(message, "tool_calls", ()))
+            if used := getattr(message, "usage_metadata", None):
                 with part.scope.entered():
                     self._options.report(part.model, used["input_tokens"], used["output_tokens"])
         self._end(run_id, None)
@@ -220,6 +250,8 @@ class GraphTasks(BaseCallbackHandler):
         if self._execution.suspension.over.done():  # LangGraph would pass a suspension to a node's error handler.
             raise Suspended
         self._parts[run_id] = self._open[run_id] = part
+        part.is_silent = parent.is_silent
+        part.runner = asyncio.current_task() if running_loop() is self._run.loop else None
         if part.ns == parent.ns:
             parent.inner.append(run_id)
         self._on_loop(begin)
@@ -232,6 +264,7 @@ class GraphTasks(BaseCallbackHandler):
         scope, suspension = part.scope, self._execution.suspension
         if isinstance(error, GraphInterrupt) and scope.failures.is_of_calls(error):
             self.interrupted_steps.update(each.id for each in error.args[0])
+        self._check_repeats(part, error)
         if has_failed := error is not None and not isinstance(error, GraphBubbleUp):
             with self._lock:
                 self.failed.setdefault(id(error), (error, part))
@@ -249,11 +282,38 @@ class GraphTasks(BaseCallbackHandler):
 
         self._on_loop(end)
 
+    def _check_repeats(self, part: Part, error: BaseException | None) -> None:
+        """Notice what would go wrong when the task of a part that has just ended runs again."""
+        if error is None and not part.is_in_step:
+            self._parts.get(part.ns, part).has_results = True
+            if part.has_tools:
+                self.finished_with_tools.add(part.ns.rpartition(":")[2])
+        if isinstance(error, GraphInterrupt | Suspended) and part.has_results:
+            warn_once(
+                f"{part.label} waits after a call of a model or tool, and will repeat that call unless it is a step. "
+                "An answer may then count for a result that nobody has seen. Give each call its own node or Send"
+            )
+        for each in error.args[0] if isinstance(error, GraphInterrupt) else ():
+            first = self._interrupted.setdefault(each.id, part)
+            self.mixes_answers |= first.ns == part.ns and part.scope not in first.scope.chain
+
     def _on_loop(self, function: Callable[[], None]) -> None:
         if running_loop() is self._run.loop:
             function()
         else:
             self._run.loop.call_soon_threadsafe(function)
+
+
+class Settling(BaseCallbackHandler):
+    """Holds back the error of a task. The callbacks of `GraphTasks` can't wait, since blocking code calls them too."""
+
+    run_inline = ignore_llm = ignore_chat_model = True
+
+    def __init__(self, tasks: GraphTasks) -> None:
+        self._tasks = tasks
+
+    async def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        await self._tasks.settle(run_id, error)
 
 
 def _innermost(part: Part, entered: Scope) -> Scope:

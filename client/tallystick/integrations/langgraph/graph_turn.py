@@ -18,24 +18,31 @@ from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.channels import LastValue
-from langgraph.types import Command, Interrupt, StateSnapshot
+from langgraph.errors import GraphRecursionError
+from langgraph.pregel import Pregel
+from langgraph.types import Command, Interrupt, Send, StateSnapshot
 from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
 from tallystick.agents.agent import Agent
-from tallystick.errors import Conflict, Invalid, NotFound
+from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
 from tallystick.integrations._loops import ONE_ATTEMPT, Loop, LoopOptions, Price, StepOptions, open_loop
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
-from tallystick.integrations.langgraph.graph_tasks import GraphTasks
+from tallystick.integrations.langgraph.graph_tasks import GraphTasks, Settling
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
 from tallystick.runs.current import CURRENT
+from tallystick.runs.notes import BEGUN
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import Execution, execution_of
 
 _TURN: Final = "tallystick_turn"
+_DUE: Final = "branch:to:"
+_RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
+"""The counts for `run_limit` in LangChain's middleware. LangGraph would forget them at each retry or question."""
 _NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
 
 logger = logging.getLogger(__name__)
@@ -87,6 +94,8 @@ async def run_graph(
         raise Invalid(
             "run_graph begins a turn and resumes it by itself. Pass an input, and no Command or checkpoint_id"
         )
+    if not isinstance(graph, Pregel):
+        raise Invalid(f"run_graph needs a compiled graph, such as builder.compile(), but got a {type(graph).__name__}")
     for each in (graph, *dict(graph.get_subgraphs(recurse=True)).values()):
         if getattr(each, "interrupt_before_nodes", None) or getattr(each, "interrupt_after_nodes", None):
             raise _breakpoint_error()
@@ -125,7 +134,10 @@ class _Turn:
         self._execution = cast("Execution", scope.run.execution)
         self._name = digest_of([scope.run.name, scope.inside, loop.id])
         self._saver = parts_of(saver).for_workflow(self._before_write)
-        self._graph = graph.copy({"checkpointer": self._saver})
+        counts = {name: _value_of_turn(self._name) for name in _RUN_COUNTS & graph.channels.keys()}
+        self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
+        self._stored_tasks: set[str] = set()
+        self._checkpoints = 0
         self._thread_id = self._start = ""
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
         self._origins: dict[str, tuple[str, int]] = {}
@@ -163,7 +175,11 @@ class _Turn:
             await scope.run.replay.log.store_begin(scope.inside)
         # An answer that the graph has stored would count for its next interrupt, so in doubt it has to ask again first.
         due = [*answers] if scope.attempt == 1 else []
+        limit, first = {**(self._graph.config or {}), **self._config}.get("recursion_limit"), self._checkpoints
         while True:
+            # LangGraph counts anew in each attempt. The input takes two checkpoints.
+            if isinstance(limit, int) and self._checkpoints - first >= limit + 2:
+                raise GraphRecursionError(f"the graph has reached its recursion_limit of {limit} without ending")
             resume: object = Command(resume={key.partition(":")[0]: answers[key] for key in due}) if due else None
             value = resume if await self._has_begun() else await self._with_tool_results(given)
             tasks = GraphTasks(scope, self._name, self._options)
@@ -184,13 +200,24 @@ class _Turn:
 
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
         self._raised, self._origins = {}, {}
-        config = merge_configs(self._config, self._at(), {"callbacks": [tasks], "metadata": {_TURN: self._name}})
+        own: RunnableConfig = {"callbacks": [Settling(tasks), tasks], "metadata": {_TURN: self._name}}
+        config = merge_configs(self._config, self._at(), own)
         async with tasks.running():  # The mode "messages" makes models stream, and `tasks` emits their tokens.
             stream = self._graph.astream(
                 value, config, context=self._context, stream_mode="messages", durability="sync"
             )
             async for _ in stream:
                 pass
+        if tasks.mixes_answers:
+            raise Invalid(
+                "two tool calls in one node have called interrupt, and LangGraph could give one the other's answer. "
+                "Use current_run().agent.ask in those tools, or give each call its own Send, as create_agent does"
+            )
+        if tasks.finished_with_tools - self._stored_tasks:
+            warn_once(
+                "a subgraph calls tools, but run_graph doesn't store its tasks, so a replay may repeat those calls "
+                "with new keys. Compile it without a checkpointer argument, and invoke it without a thread_id"
+            )
         asked: list[_Asked] = []
         for id_, (place, raised) in self._raised.items():
             question, (task, count) = interrupts.question_of(self._saver.serde, place, raised), self._origins[id_]
@@ -215,6 +242,12 @@ class _Turn:
     async def _before_write(self, place: Place, task: str, raised: Sequence[Interrupt], answers: int) -> bool:
         """Store a task's output before its result. Return False if the run has left this worker."""
         run, over = self._scope.run, self._execution.suspension.over
+        self._stored_tasks.add(task)
+        if not (task or place.ns):
+            self._checkpoints += 1
+            if self._checkpoints > 1 and not self._start and not run.replay.notes.get(BEGUN, self._name):
+                # The first checkpoint is stored by now. Without this note, a deleted thread would look like a new one.
+                run.loop.call_soon_threadsafe(run.replay.notes.add, BEGUN, self._name, {})
         for each in raised:  # The task of a subgraph writes it first, and then the tasks around it.
             self._origins.setdefault(each.id, (task, answers))
             if not place.ns:
@@ -226,12 +259,30 @@ class _Turn:
 
     async def _has_begun(self) -> bool:
         found = await self._saver.aget_tuple(self._at())
-        if (found.checkpoint["id"] if found else "") == self._start:
+        newest = found.checkpoint["id"] if found else ""
+        if newest == self._start and not self._scope.run.replay.notes.get(BEGUN, self._name):
             return False
         while found and found.parent_config and found.metadata.get("source") == "update":
             found = await self._saver.aget_tuple(found.parent_config)
         self._check_own(found.metadata if found else {})
+        await self._check_nodes(self._graph, self._at())
         return True
+
+    async def _check_nodes(self, graph: Graph, config: RunnableConfig) -> None:
+        """LangGraph would skip a due node that a deploy has removed, and end the graph as if its work were done."""
+        found = await self._saver.aget_tuple(config)
+        values = found.checkpoint["channel_values"] if found else {}
+        due = {name.removeprefix(_DUE) for name in values if name.startswith(_DUE)}
+        due |= {each.node for value in values.values() if type(value) is list for each in value if type(each) is Send}
+        if missing := sorted(due - graph.nodes.keys()):
+            raise Invalid(
+                f"this turn has stopped at the node {missing[0]!r}, which the graph no longer has. Bring that node "
+                "back and retry the run, or send the message again in a new run"
+            )
+        if inner := {name: bound for name in due if isinstance(bound := graph.nodes[name].bound, Pregel)}:
+            for task in (await self._graph.aget_state(config)).tasks:
+                if task.name in inner and isinstance(task.state, dict):
+                    await self._check_nodes(inner[task.name], task.state)
 
     def _check_own(self, metadata: Mapping[str, object], *, may_be_edited: bool = False) -> None:
         if metadata.get(_TURN) != self._name and not (may_be_edited and metadata.get("source") == "update"):
@@ -242,7 +293,12 @@ class _Turn:
 
     async def _with_tool_results(self, given: Any) -> Any:
         """Add results for the tool calls that an unfinished turn has left open, since models refuse such calls."""
-        newest = await self._state()
+        try:
+            newest = await self._state()
+        except TallystickError:
+            raise
+        except Exception:  # noqa: BLE001 - a reducer refuses the last turn's writes, which new input discards
+            newest = await self._state(self._start)
         if not (newest.tasks and isinstance(newest.values, dict) and isinstance(given, Mapping | BaseModel)):
             return given
         for name, messages in (await self._state(self._start)).values.items():  # This lacks the results of its tasks.
@@ -269,6 +325,20 @@ class _Turn:
 
     def _at(self, **checkpoint: str) -> RunnableConfig:
         return {"configurable": {"thread_id": self._thread_id, **checkpoint}}
+
+
+def _value_of_turn(turn: str) -> LastValue[Any]:
+    """Return a channel whose value is stored, but is empty for every other turn."""
+
+    class OfTurn(LastValue[Any]):
+        def checkpoint(self) -> Any:
+            return {turn: self.get()} if self.is_available() else super().checkpoint()
+
+        def from_checkpoint(self, checkpoint: Any) -> OfTurn:
+            is_own = isinstance(checkpoint, dict) and turn in checkpoint
+            return super().from_checkpoint(checkpoint[turn]) if is_own else OfTurn(self.typ, self.key)
+
+    return OfTurn(object)
 
 
 def _missing_results(messages: list[Any], pending: list[Any]) -> list[ToolMessage]:

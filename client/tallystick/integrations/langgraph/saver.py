@@ -598,6 +598,9 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
     ) -> Call:
         self._running_tasks.end(place.thread_id, task_id)
         pairs, checkpoint_id, run = [*writes], checkpoint_id_of(config), runs.of(config, place.agent)
+        if self._before_write and ERROR in dict(pairs):
+            # With its output, a node whose edge has failed would count as finished, and the graph would end there.
+            pairs = [pair for pair in pairs if pair[0].startswith((RESUME, ERROR.rstrip("_")))]
         blobs = [(channel, values.dump(self.serde, value)) for channel, value in pairs]
         self._warnings.check(self.serde, [blob for _, blob in blobs])
         call = TaskWrites(checkpoint_id, task_id, task_path, blobs, {} if run is None else run.marks(checkpoint_id))

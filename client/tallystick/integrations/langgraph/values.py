@@ -211,7 +211,8 @@ def refusing_blocked_types() -> Iterator[None]:
         classes = ", ".join(f"{module}.{name}" for module, name in sorted(found))
         raise Invalid(
             f"the checkpoint has objects of classes that the saver may not create: {classes}. If they are yours, add "
-            f"`allowed_types=[{', '.join(name for _, name in sorted(found))}]` to `TallystickSaver(...)`",
+            f"`allowed_types=[{', '.join(name for _, name in sorted(found))}]` to `TallystickSaver(...)` or "
+            "`run_graph(...)`",
             metadata={"field": "allowed_types", "types": classes},
         )
 

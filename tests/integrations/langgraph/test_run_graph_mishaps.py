@@ -1,0 +1,275 @@
+"""`run_graph` after bad values, failing edges and deploys, and with work that LangGraph leaves running."""
+
+import asyncio
+import threading
+import time
+
+import pytest
+
+pytest.importorskip("langchain")
+
+from langchain.agents import create_agent
+from langchain.agents.middleware import ToolCallLimitMiddleware, wrap_tool_call
+from langchain.agents.middleware.tool_call_limit import ToolCallLimitExceededError
+from langchain_core.language_models import BaseChatModel
+from langchain_core.messages import AIMessage
+from langchain_core.outputs import ChatGeneration, ChatResult
+from langchain_core.tools import tool
+from langgraph.errors import GraphRecursionError
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
+from langgraph.types import RetryPolicy, interrupt
+
+import tallystick
+from tallystick.integrations.langgraph import TallystickSaver, run_graph
+from tallystick.runs.pitfalls import warn_once
+from tests.simulated.workflows.harness import has_status
+
+pytestmark = pytest.mark.slow
+
+DEPLOYED = {}
+EVENTS = []
+BOOKING = threading.Event()
+
+
+class Script(BaseChatModel):
+    replies: list
+    _llm_type = "script"
+
+    def bind_tools(self, tools, **options):
+        return self
+
+    def _generate(self, messages, stop=None, run_manager=None, **options):
+        if isinstance(reply := self.replies.pop(0), Exception):
+            raise reply
+        return ChatResult(generations=[ChatGeneration(message=reply)])
+
+
+def calling(*names):
+    return AIMessage("", tool_calls=[{"name": name, "args": {}, "id": name} for name in names])
+
+
+def say(text):
+    return lambda state: {"messages": [text]}
+
+
+def chain(**nodes):
+    return StateGraph(MessagesState).add_sequence(list(nodes.items())).add_edge(START, next(iter(nodes)))
+
+
+def count(event):
+    EVENTS.append(event)
+    return EVENTS.count(event)
+
+
+@tool
+def pay():
+    """Pays."""
+    count("pay")
+
+
+@tool
+def book():
+    """Books slowly."""
+    count("begin")
+    BOOKING.set()
+    time.sleep(1)
+    count("end")
+
+
+@tool
+async def flaky():
+    """Fails once."""
+    await asyncio.sleep(0.3)
+    if count("flaky") == 1:
+        raise ConnectionError
+
+
+@tallystick.workflow
+async def mishap(agent, text):
+    state = await run_graph(agent, input={"messages": [("user", text)]}, model_calls={"backoff": 0.001}, **DEPLOYED)
+    return [message.content for message in state["messages"]]
+
+
+@pytest.fixture
+async def ann(endpoints, namespace):
+    DEPLOYED.clear()
+    EVENTS.clear()
+    BOOKING.clear()
+    warn_once.cache_clear()
+    async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(mishap):
+        yield client.agent("ann")
+
+
+async def start(agent, graph, text="hi", **options):
+    DEPLOYED.update(graph=graph, **options)
+    return await agent.start(mishap, text)
+
+
+async def turn(agent, graph, text="hi", **options):
+    return await (await start(agent, graph, text, **options)).result(timeout_s=60)
+
+
+async def suspended(run):
+    await has_status(run, "waiting")
+    return run
+
+
+async def approve(agent, *, answer=True):
+    async for question in agent.client.questions():
+        await agent.client.answer(question.id, answer)
+
+
+async def test_a_bad_input_does_not_break_the_thread(ann):
+    graph = chain(reply=say("ok")).compile()
+    with pytest.raises(ValueError, match="HumanMessage"):
+        await turn(ann, graph, 7)
+    assert await turn(ann, graph) == ["hi", "ok"]
+
+
+async def test_an_edge_that_has_failed_is_tried_again(ann):
+    def route(state):
+        if count("route") == 1:
+            raise ConnectionError
+        return "send"
+
+    graph = chain(draft=say("draft")).add_node("send", say("sent")).add_conditional_edges("draft", route).compile()
+    assert await turn(ann, graph) == ["hi", "draft", "sent"]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_a_turn_whose_node_is_gone_fails_until_it_is_back(ann, is_nested):
+    def build(name):
+        graph = chain(**{name: lambda state: {"messages": [str(interrupt("Send?"))]}}).compile()
+        return chain(inner=graph).compile() if is_nested else graph
+
+    run = await suspended(await start(ann, build("review")))
+    DEPLOYED["graph"] = build("check")
+    await approve(ann)
+    with pytest.raises(tallystick.Invalid, match="review"):
+        await run.result()
+    DEPLOYED["graph"] = build("review")
+    await run.retry()
+    assert await run.result() == ["hi", "True"]
+
+
+async def test_a_first_turn_does_not_begin_anew_when_its_thread_is_deleted(ann):
+    async def ask(state):
+        await tallystick.current_run().agent.ask("Send?")
+
+    run = await suspended(await start(ann, chain(ask=ask).compile()))
+    await TallystickSaver(ann.client).adelete_thread("ann")
+    await approve(ann)
+    with pytest.raises(tallystick.Conflict):
+        await run.result(timeout_s=30)
+
+
+async def test_retries_do_not_lift_the_recursion_limit(ann):
+    def spin(state):
+        if count("spin") in range(2, 40, 2):
+            raise ConnectionError
+
+    with pytest.raises(GraphRecursionError):
+        await turn(ann, chain(spin=spin).add_edge("spin", "spin").compile(), config={"recursion_limit": 5})
+    assert len(EVENTS) <= 14
+
+
+async def test_a_run_limit_lasts_for_one_whole_turn(ann):
+    model = Script(replies=[calling("pay"), ConnectionError(), calling("pay"), calling("pay"), AIMessage("ok")])
+    graph = create_agent(model, [pay], middleware=[ToolCallLimitMiddleware(run_limit=1, exit_behavior="error")])
+    with pytest.raises(ToolCallLimitExceededError):
+        await turn(ann, graph)
+    assert EVENTS == ["pay"]
+    assert (await turn(ann, graph))[-1] == "ok"
+
+
+async def test_tools_of_one_task_never_get_each_others_answers(ann):
+    @tool
+    async def small():
+        """Asks at once."""
+        interrupt("Pay 1?")
+
+    @tool
+    async def large():
+        """Asks later."""
+        await asyncio.sleep(0.3)
+        interrupt("Pay 1,000?")
+
+    with pytest.raises(tallystick.Invalid, match="answer"):
+        await turn(ann, chain(model=say(calling("small", "large")), tools=ToolNode([small, large])).compile())
+
+
+async def test_a_tool_is_not_repeated_for_the_error_of_its_sibling(ann):
+    graph = create_agent(Script(replies=[calling("book", "flaky"), AIMessage("ok")]), [book, flaky])
+    await turn(ann, graph, tool_calls={"attempts": 2, "backoff": 0.001})
+    assert EVENTS.count("begin") == 1
+
+
+async def test_the_next_turn_waits_for_the_thread_of_a_cancelled_tool(ann):
+    graph = create_agent(Script(replies=[calling("book"), calling("pay"), AIMessage("ok")]), [book, pay])
+    run = await start(ann, graph)
+    assert await asyncio.to_thread(BOOKING.wait, 60)
+    await run.cancel()
+    await turn(ann, graph)
+    assert EVENTS == ["begin", "end", "pay"]
+
+
+async def test_an_error_of_middleware_does_not_repeat_its_tool(ann):
+    @wrap_tool_call
+    async def audit(request, handler):
+        await handler(request)
+        raise ConnectionError
+
+    with pytest.raises(ConnectionError):
+        await turn(ann, create_agent(Script(replies=[calling("pay")]), [pay], middleware=[audit]))
+    assert EVENTS == ["pay"]
+
+
+async def test_a_subgraph_outside_the_thread_warns(ann, caplog):
+    inner = chain(model=lambda state: {"messages": [calling("pay")]}, tools=ToolNode([pay])).compile()
+    await turn(ann, chain(inner=inner).compile())
+    assert "new keys" not in caplog.text
+    await turn(ann, chain(call=lambda state: inner.invoke(state, {"configurable": {"thread_id": "own"}})).compile())
+    assert "new keys" in caplog.text
+
+
+async def test_the_text_of_a_subagent_stays_out_of_the_output(ann):
+    @tool
+    async def delegate():
+        """Asks a subagent."""
+        await create_agent(Script(replies=[AIMessage("notes")])).ainvoke({"messages": ["look"]})
+
+    run = await start(ann, create_agent(Script(replies=[calling("delegate"), AIMessage("ok")]), [delegate]))
+    assert [event.value async for event in run.output() if event.kind == "value"] == ["ok"]
+
+
+async def test_a_node_with_model_and_tool_warns_and_keeps_the_key(ann, caplog):
+    @tool
+    async def charge():
+        """Charges."""
+        count(tallystick.current_run().effect_key)
+
+    model = Script(replies=[AIMessage("", tool_calls=[{"name": "charge", "args": {}, "id": id_}]) for id_ in "ab"])
+
+    async def both(state):
+        await charge.ainvoke((await model.ainvoke("go")).tool_calls[0])
+        interrupt("Go on?")
+
+    run = await suspended(await start(ann, chain(both=both).compile()))
+    await approve(ann)
+    await run.result(timeout_s=60)
+    assert (len(EVENTS), len(set(EVENTS))) == (2, 1)
+    assert "will repeat that call" in caplog.text
+
+
+async def test_a_retry_policy_around_a_subgraph_warns(ann, caplog):
+    inner = chain(model=say(calling("flaky")), tools=ToolNode([flaky])).compile()
+    policy = RetryPolicy(initial_interval=0.001, jitter=False)
+    builder = StateGraph(MessagesState).add_node("inner", inner, retry_policy=policy)
+    await turn(ann, builder.add_edge(START, "inner").compile())
+    assert "Leave such retries to run_graph" in caplog.text
+
+
+async def test_a_builder_is_refused(ann):
+    with pytest.raises(tallystick.Invalid, match="compile"):
+        await turn(ann, chain(reply=say("ok")))
