@@ -30,7 +30,8 @@ def hook(loop: asyncio.AbstractEventLoop) -> None:
         return plain_task(_WithoutExit(coro) if is_own else coro, **options)
 
     def run_in_executor(executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
-        if (scope := CURRENT.get()) is None or not (scope.inside and scope.run.workflow):
+        # The job belongs to the step that the code has entered, and not to a graph's task inside that step.
+        if (scope := CURRENT.variable.get()) is None or not (scope.inside and scope.run.workflow):
             return plain_job(executor, func, *args)
         job = _Job(executor)
         future = plain_job(None, job.run, func, *args) if executor is None else plain_job(cast("Any", job), func, *args)
