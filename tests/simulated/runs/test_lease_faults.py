@@ -29,6 +29,7 @@ def first_failure(kinds: tuple[str, ...] = ("pause",)) -> SeedFailed:
     raise AssertionError(f"not found within {len(SEEDS)} seeds")
 
 
+@pytest.mark.long
 def test_nothing_is_found_where_nothing_is_wrong() -> None:
     assert isinstance(run_seed(Plan(SEEDS[0], seconds=SECONDS, kinds=("pause",))), SeedPassed)
 

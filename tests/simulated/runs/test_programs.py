@@ -27,7 +27,8 @@ def block(*statements, numbers=None):
 
 
 @pytest.mark.slow(keep=1)
-@pytest.mark.parametrize("seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(12, 100))])
+@pytest.mark.long(keep=40)
+@pytest.mark.parametrize("seed", range(100))
 def test_a_generated_program(seed):
     passes(seed)
 
