@@ -338,8 +338,7 @@ class Questions:
             AlreadyExists: the agent asks another question with this id.
             Invalid: the question is too large, or the id is not valid.
         """
-        if self._calls.guard is not None:  # as it is stored, to compare it with a stored one
-            question = Question.from_json(self._calls.guard.redaction.value(question.to_json(), keep_types=True))
+        question = self._as_stored(question)
         size_bytes = len(encode(question.to_json()))
         if size_bytes > QUESTION_BYTES:
             raise Invalid(
@@ -356,11 +355,19 @@ class Questions:
             return
         stored, _ = await self._read(log, question.id)
         if not stored.is_same(question):
-            raise AlreadyExists(
-                f"agent {question.agent!r} asks another question with the id {question.id!r}",
-                reason=Reason.QUESTION_EXISTS,
-                metadata={"question": question.id},
-            )
+            raise id_in_use(question)
+
+    async def has_other_of_run(self, question: Question) -> bool:
+        """Return whether the run of a question has stored a different one under its id."""
+        with suppress(NotFound):
+            stored = await self.get(question.agent, question.id)
+            return stored.run == question.run and not stored.is_same(self._as_stored(question))
+        return False
+
+    def _as_stored(self, question: Question) -> Question:
+        if self._calls.guard is None:
+            return question
+        return Question.from_json(self._calls.guard.redaction.value(question.to_json(), keep_types=True))
 
     async def wait(self, agent: str, question_id: str, timeout_s: float | None) -> JSON:
         """Wait for the answer and return it. With `timeout_s=0`, only look.
@@ -466,6 +473,15 @@ def _question_in(event: MutationEvent) -> Question | None:
     """Return the question that an event stores, or None."""
     stored = event.mutation.operations[0].value if event.mutation.seq == 1 and event.mutation.operations else None
     return _question_of(stored)
+
+
+def id_in_use(question: Question) -> AlreadyExists:
+    """Return the error for a question whose id belongs to a different one."""
+    return AlreadyExists(
+        f"agent {question.agent!r} asks another question with the id {question.id!r}",
+        reason=Reason.QUESTION_EXISTS,
+        metadata={"question": question.id},
+    )
 
 
 def question_log(agent: str, question_id: str) -> str:

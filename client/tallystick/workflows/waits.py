@@ -19,7 +19,7 @@ from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.contestants import Received, record_received, take_turn
 from tallystick.runs.identity import NOTE, call_name
 from tallystick.runs.notes import ASKED, UNSEEN, WAIT
-from tallystick.runs.questions import Question, Questions, check_answer
+from tallystick.runs.questions import Question, Questions, check_answer, id_in_use
 from tallystick.runs.replay import Call
 from tallystick.runs.retry import mark_final
 from tallystick.runs.run import Run
@@ -185,13 +185,30 @@ class Waits:
         if suspends := call.is_poll and not call.caller.scope.inside and not self._code.may_catch_error():
             timeout_s = None
         wait = replace(await self._wait_of(call, timeout_s, partial(self._answered, question)), question=question.id)
+        if may_share_id := self._run.asking.has_own_ids and call.is_question and not call.has_lost:
+            await self._free_id(call, question)
         answer = await self._answer(wait, question, timeout_s, suspends=suspends)
+        if may_share_id and await self._people.has_other_of_run(question):
+            raise id_in_use(question)
         if wait.until_unix_ms and await self.is_late(wait, await self._people.answered_unix_ms(question)):
             raise unanswered(question.id)
         return answer
 
+    async def _free_id(self, call: Call, question: Question) -> None:
+        """End a different question of this run with the same id. A call does so once, so a replay ends no later one."""
+        notes, key = self._replay.notes, digest_of([question.id, self._stored.retries, call.key])
+        if notes.get(ASKED, key) is None:
+            if await self._people.has_other_of_run(question):
+                if asked := notes.get(ASKED, self._asked_key(question)):
+                    await notes.forget([asked])
+                await self._people.withdraw(question.agent, question_id=question.id)
+            notes.add(ASKED, key, {})
+
+    def _asked_key(self, question: Question) -> str:
+        return digest_of([question.id, self._stored.retries])
+
     async def _answer(self, wait: Wait, question: Question, timeout_s: float | None, *, suspends: bool) -> JSON:
-        notes, key = self._replay.notes, digest_of([question.id, self._stored.retries])
+        notes, key = self._replay.notes, self._asked_key(question)
         if notes.get(ASKED, key) is None:  # Otherwise a question that is missing has been withdrawn.
             if self._run.asking.has_own_ids:
                 await self._people.withdraw_of_other_run(question)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -215,6 +216,32 @@ async def test_a_run_that_reuses_the_id_of_a_question_gets_its_own_answer(cluste
         await has_status(second, "waiting")
         await client.answer("call_0", value=False)
         assert await second.result() is False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["answered", "timed out", "lost", "old code"])
+@simulated()
+async def test_an_answer_does_not_count_for_another_question_with_the_same_id(cluster, client, first):
+    @tallystick.workflow
+    async def confirm(agent, first):
+        if first == "lost":
+            await agent.first(answer=agent.ask("Pay 10?", id="pay"), pause=agent.sleep(20))
+        elif "deploy" not in happened:
+            with suppress(TimeoutError):
+                await agent.ask("Pay 10?", id="pay", timeout_s=20)
+        return await agent.ask({"pay": (9000, b"EUR")}, id="pay")
+
+    async with client.worker(confirm):
+        run = await client.agent("a").start(confirm, first)
+        await has_status(run, "waiting")
+        if first == "old code":
+            happened.append("deploy")
+        if first in ("answered", "old code"):
+            await client.answer("pay", value=True)
+        await asyncio.sleep(60)
+        assert [each.value["pay"][0] async for each in client.questions()] == [9000]
+        await client.answer("pay", value=False)
+        assert await run.result(timeout_s=60) is False
 
 
 @simulated()
