@@ -11,7 +11,7 @@ from starlette.types import Receive, Scope, Send
 
 from tallystick._model.json import dumps
 from tallystick._rpc.cancellation import cancel_all
-from tallystick.errors import Unavailable
+from tallystick.errors import TallystickError, Unavailable
 from tallystick.http import limits, problems
 from tallystick.http.answers import HEADERS
 
@@ -93,7 +93,7 @@ class EventStream(Response):
         """Queue the end or the error of some work, behind the frames that are queued already."""
         try:
             await work()
-        except Exception as error:  # noqa: BLE001 - `problem_of` raises those that it doesn't know
+        except Exception as error:  # noqa: BLE001 - the sender reports it
             await self._frames.put(error)
         else:
             await self._frames.put(None)
@@ -120,6 +120,9 @@ def failed_stream(error: Unavailable) -> Response:
 
 def _problem_frame(error: Exception) -> bytes:
     """Return an error as an event. It has no id, so a reader that connects again continues, or gets the status."""
+    if not isinstance(error, problems.HANDLED):  # Its text may be internal, so only the log gets it.
+        problems.logger.error("a stream has failed", exc_info=error)
+        error = TallystickError("a stream has ended with an unexpected error")
     return frame(None, "problem", dumps(problems.problem_of(error)))
 
 

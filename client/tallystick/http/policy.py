@@ -99,7 +99,8 @@ class Policy:
         args, kwargs, positional = arguments.get("args", []), arguments.get("kwargs", {}), self._positional[workflow]
         if not (isinstance(args, list) and isinstance(kwargs, dict)) or len(args) > len(positional):
             return False
-        return self.start[workflow].issuperset([*positional[: len(args)], *kwargs])
+        named = positional[: len(args)]
+        return kwargs.keys().isdisjoint(named) and self.start[workflow].issuperset([*named, *kwargs])
 
 
 def _name_of(workflow: Workflow[Any] | str) -> str:

@@ -73,8 +73,10 @@ class PolicyAuth(Auth):
         policy = self._policy
         match need.action:
             case "start":
-                _require("start this workflow", need.workflow in policy.start)
                 body = await request.json()
+                if not need.workflow:
+                    raise HTTPException(400, "the body names no workflow, or has text that is not valid Unicode")
+                _require("start this workflow", need.workflow in policy.start)
                 _require("pass these arguments", policy.may_start(need.workflow, body))
                 for option in ("at", "delay_s", "timeout_s"):  # A timeout is a way to cancel.
                     _require(f"set {option}", body.get(option) is None)
@@ -87,6 +89,8 @@ class PolicyAuth(Auth):
             case "answer":
                 question = (await with_stored_facts(request, need)).question  # Without one, `admit` answers with 404.
                 _require("answer this question", question is None or await self.shows(request, question))
+                body = await request.json()  # Applications use the cause to record who has decided.
+                _require("set cause", not (isinstance(body, dict) and body.get("cause")))
             case _:
                 _require(f"{need.action} to an agent", need.action == "send" and policy.send)
 
@@ -113,6 +117,7 @@ class PolicyAuth(Auth):
 
         A node would also interrupt a run that has arrived after the check, so this cancels just the checked ones.
         """
+        _require("choose an id that browsers remove from a path", run_id not in (".", ".."))
         async with self._open_runs(request) as open_runs:
             known = None
             with suppress(NotFound):

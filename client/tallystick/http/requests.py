@@ -119,8 +119,9 @@ class StrictRoute(APIRoute):
                 refuse_other_conditions(request, takes_if_match=takes_if_match)
             if request.method == "POST" and not _is_json(request) and (self.body_field or _may_be_forged(request)):
                 raise HTTPException(415, "the request needs the header Content-Type: application/json")
-            if action is not None:
+            if request.method == "POST":
                 request = _JsonRequest(request.scope, request.receive)
+            if action is not None:
                 await admit_early(request, need := await _need_of(request, action))
                 if len(body := await request.body()) > limits.SMALL_BODY_BYTES:
                     check_large_body(need, body, _without_quotes(request.headers.get("idempotency-key")))

@@ -115,6 +115,9 @@ async def cancel_run(
 ) -> None:
     """Cancel a run and its children, without waiting for their ends. A run that has ended stays as it is."""
     store = await admit(request, Need("cancel", agent, run=run, force=force))
+    body = await request.json() if (await request.body()).lstrip().startswith(b"{") else {}
+    if (body.get("force") and not force) or body.get("descendants"):
+        raise Invalid("a cancel takes no options in its body. Its only option is ?force=true in the query")
     await store.client.agent(agent).get_run(run).cancel(force=force)
 
 
@@ -153,7 +156,7 @@ async def read_output(
         store = await admit_all()
     except Unavailable as error:
         return failed_stream(error)
-    if last_event_id == END:
+    if (last_event_id or after) == END:
         return Response(status_code=204, headers=HEADERS)
     stream = RunStream(request, store, agent, run, number_in(last_event_id or after, "after"), included)
     return EventStream(stream.follow, admit_all)

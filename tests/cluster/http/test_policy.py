@@ -121,6 +121,8 @@ async def test_what_the_policy_does_not_name_is_refused(http, client):
         {"kwargs": {"note": "x"}},
         {"args": ["Hello", "x"]},
         {"args": "H"},
+        {"kwargs": {"text": "twice"}},
+        {"id": ".."},
         {"delay_s": 1},
         {"at": "2040-01-01T00:00:00Z"},
         {"timeout_s": 0},
@@ -185,6 +187,7 @@ async def test_she_answers_only_her_own_questions_and_never_those_of_tallystick(
 
     hers = ["hers"] if options else []
     assert [each["id"] for each in (await http.get("questions?prefix=chat/ann/")).json()["items"]] == hers
+    assert refusal(await http.post(f"{CHAT}/questions/hers/answer", json={"value": True, "cause": "staff"}))[0] == 403
     for question in questions * 2:
         path = f"{CHAT}/questions/{question.id}/answer"
         answer = await http.post(path, json={"value": False}, headers={"Idempotency-Key": "k"})
@@ -239,3 +242,34 @@ async def test_no_user_sees_or_decides_the_hold_of_a_run(client):
         assert (await http.get("questions")).json()["items"] == []
         assert (await http.post(f"{CHAT}/questions/{hold.id}/answer", json={"value": "repeat"})).status_code == 404
     assert await asked(client, 1) == [hold]
+
+
+@pytest.mark.parametrize("options", [{"cancel": [turn]}])
+async def test_a_body_that_cannot_be_followed_is_refused_as_invalid(http, client):
+    await say(http, "1")
+    for path, body in (
+        ("runs", "{"),
+        ("runs", r'{"workflow": "policy_turn", "args": ["\ud83d"]}'),
+        ("runs/1/cancel", '{"force": true}'),
+        ("runs/1/cancel", '{"descendants": true}'),
+    ):
+        answer = await http.post(f"{CHAT}/{path}", content=body, headers={"Content-Type": "application/json"})
+        assert refusal(answer)[0] == 400
+    assert await statuses(client) == {"1": "queued"}
+    assert (await http.post(f"{CHAT}/runs/1/cancel", json={})).status_code == 204
+    assert (await http.get(f"{CHAT}/runs/1/output?after=end")).status_code == 204
+
+
+@pytest.mark.parametrize("options", [{"answer": lambda request, question: question.internal}])
+async def test_an_error_of_the_application_ends_her_stream_with_a_problem(http, client, caplog):
+    @tallystick.workflow
+    async def confirm(agent):
+        await agent.ask("Sure?")
+
+    await client.agent(NAME).start(confirm, id="1")
+    async with client.worker(confirm, grace_s=0):
+        text = (await http.get(f"{CHAT}/runs/1/output?include=questions")).text
+    assert "event: problem" in text
+    assert "internal" not in text
+    assert "no attribute 'internal'" in caplog.text
+    caplog.clear()
