@@ -11,15 +11,19 @@ export class TallystickTransport {
     return `${this.agent}/runs/${encodeURIComponent(this.turn)}`;
   }
 
-  // Returns the stored messages. If the newest turn is open or has failed, its reply is left to `reconnectToStream`.
+  // Returns the stored messages. The reply of the first open turn, or of a failed last one, is left to `reconnectToStream`.
   async load() {
-    const [newest] = (await call(this.listing)).items;
+    const { items } = await call(this.listing);
+    const current = items.findLast(({ ended }) => !ended) ?? items[0];
     const { state } = await call(`${this.agent}/state`, undefined, ["AGENT_NOT_FOUND"]);
     const messages = state?.messages ?? [];
-    if (newest && (!newest.ended || newest.status === "failed")) {
-      this.turn = newest.id;
-      if (state?.turn === newest.id) messages.length = messages.findLastIndex(({ role }) => role === "user") + 1;
-      else messages.push({ role: "user", content: (await call(this.run)).arguments?.args[0] });
+    if (current && (!current.ended || current.status === "failed")) {
+      this.turn = current.id;
+      if (state?.turn === current.id) messages.length = messages.findLastIndex(({ role }) => role === "user") + 1;
+      else {
+        const given = (await call(this.run)).arguments;
+        messages.push({ role: "user", content: given?.args[0] ?? given?.kwargs.text });
+      }
     }
     return messages
       .filter(({ role, content }) => role !== "tool" && content)
@@ -119,9 +123,15 @@ export function shownParts({ parts }) {
   return parts.filter((part, at) => resetAt(part.providerMetadata?.tallystick?.step) < at);
 }
 
+// All of these requests are safe to repeat, so each is tried for half a minute while the server restarts.
 async function call(url, body, expectedReasons = []) {
   const post = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
-  const response = await fetch(url, body && post);
+  let response;
+  for (let attempt = 0; attempt < 30 && (!response || response.status > 500); attempt++) {
+    if (attempt) await new Promise((resolve) => setTimeout(resolve, 1000));
+    response = await fetch(url, body && post).catch(() => null);
+  }
+  if (!response) throw new Error("The server can't be reached.");
   const answer = await response.json().catch(() => ({ detail: `The server answered with ${response.status}.` }));
   if (!response.ok && !expectedReasons.includes(answer.reason)) throw new Error(answer.detail);
   return answer;

@@ -45,7 +45,10 @@ async def review_refund(agent, order):
     if await refund.done(order):
         return f"Order {order} was refunded before."
     is_approved = await agent.ask(f"Approve the refund of order {order}?", id=f"refund-{order}")  # This may take days.
-    return await refund(order) if is_approved else "The refund was declined."
+    try:
+        return await refund(order) if is_approved else "The refund was declined."
+    except asyncio.CancelledError:  # The bank may have paid already, so a stopped turn still finishes the refund.
+        return await refund(order)
 
 
 async def use_tool(agent, call):
@@ -57,6 +60,7 @@ async def use_tool(agent, call):
         result = await review.result()
     else:
         result = "The refund was declined."
+    draft.get().append(f"{result}\n")  # If the turn is stopped, the conversation still says what has happened.
     return {"role": "tool", "tool_call_id": call["id"], "content": result}
 
 
@@ -65,13 +69,13 @@ async def turn(agent, text: str):
     said = tallystick.ops.append("/messages", {"role": "user", "content": text})
     await agent.append(said, tallystick.ops.set("/turn", tallystick.current_run().id))  # Pages see whose text it is.
     while True:
-        reply = None
         draft.set([])
         try:
             reply = await think((await agent.get_state())["messages"])
+            draft.set([reply["content"], "\n"] if reply["content"] else [])
             results = await asyncio.gather(*(use_tool(agent, call) for call in reply.get("tool_calls", ())))
         except asyncio.CancelledError:  # The conversation keeps what the user has seen of a stopped reply.
-            if content := reply["content"] if reply else await stopped_text():
+            if content := await stopped_text():
                 stopped = {"role": "assistant", "content": content}
                 await agent.append(tallystick.ops.append("/messages", stopped))
             raise

@@ -80,6 +80,11 @@ def serve(programs, *arguments):
         return listener.getsockname()[1]
 
 
+def lose_response(route):
+    route.fetch()
+    route.fulfill(status=502)
+
+
 def send(page, text):
     page.get_by_label("Message").fill(text)
     page.get_by_role("button", name="Send").click()
@@ -97,7 +102,12 @@ def test_the_chat_page_streams_asks_and_stops(browser, tmp_path):
         page.add_init_script("if (!location.search) setTimeout = setInterval = () => {}")  # The first chat can't poll.
         page.goto(f"http://127.0.0.1:{port}/", timeout=60_000)
 
+        page.route("**/runs", lose_response, times=1)
+        page.get_by_label("Message").fill("<i>Please</i> refund 17.")
+        page.get_by_role("button", name="Send").click()
+        expect(page.get_by_role("alert")).to_contain_text("502")
         say("<i>Please</i> refund 17.")
+        assert len(list(staff.runs())) == 1
         page.get_by_role("button", name="Yes").click()
         until_sync(lambda: list(staff.questions(agent="order/17")), "the staff are asked")
         expect(page.locator(".waiting")).to_be_visible()
@@ -126,8 +136,9 @@ def test_the_chat_page_streams_asks_and_stops(browser, tmp_path):
         say("Refund 18.")
         expect(page.locator("#questions")).to_contain_text("Refund order 18?")
         say("Anybody there?")
+        staff.agent("chat/ann/2").start("turn", text="Hello?")
         page.reload()
-        expect(page.locator(".queued")).to_have_text("Anybody there?")
+        expect(page.locator(".queued")).to_have_text(["Anybody there?", "Hello?"])
         expect(page.locator("#questions")).to_contain_text("Refund order 18?")
         if folder := os.environ.get("SCREENSHOTS"):
             page.screenshot(path=f"{folder}/chat.png")
@@ -164,10 +175,14 @@ def test_the_ai_sdk_streams_asks_fails_and_resumes(browser, tmp_path):
         expect(replies).to_have_text(["Here is my answer to: A story."])
         assert model.count("story") == 2
 
+        page.route("**/runs", lose_response, times=1)
+        page.route("**/answer", lambda route: route.fulfill(status=502), times=1)
         send(page, "Refund 17.")
         expect(page.locator(".question")).to_contain_text("Refund order 17?")
+        queued = staff.agent("chat/ann/1").start("turn", "Hello?")
         page.reload()
         page.get_by_role("button", name="Yes").click()
+        queued.cancel()
         expect(page.locator(".tool")).to_contain_text("Confirmed.")
         until_sync(lambda: list(staff.questions(agent="order/17")), "the staff are asked")
         staff.answer("refund-17", value=True)

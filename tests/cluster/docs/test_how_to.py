@@ -13,7 +13,7 @@ import pytest
 
 import tallystick
 from tallystick.testing import SimCluster
-from tests.cluster.harness.docs import Reader, blocks, cli_command
+from tests.cluster.harness.docs import ROOT, Reader, blocks, cli_command
 from tests.support import http_api
 from tests.wait import until
 
@@ -37,6 +37,48 @@ async def running(folder, *words, **options):
     finally:
         process.kill()
         await process.wait()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_example", [False, True])
+async def test_a_stopped_turn_loses_no_refund(tmp_path, monkeypatch, is_example):
+    source = (ROOT / "examples/chat/app.py").read_text() if is_example else program("docs/how-to/chat.md")
+    paid = '    return f"Order {order} is refunded."'
+    (tmp_path / "chat.py").write_text(source.replace(paid, f"    await bank(effect_key)\n{paid}"))
+    (tmp_path / "page.html").touch()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("TALLYSTICK_ENDPOINTS", "./chats")
+    keys = []
+
+    async def bank(key):
+        keys.append(key)
+        if len(keys) == 1:
+            await asyncio.Event().wait()
+
+    async def answer(text, value):
+        async def found():
+            return [each async for each in client.questions() if text in each.value]
+
+        await client.answer((await until(found, "the question is asked"))[0].id, value)
+
+    chat = runpy.run_path("chat.py", {"bank": bank})
+    client = chat["client"]
+    async with chat["lifespan"](None):
+        agent = client.agent("chat/ann/1")
+        turn = await agent.start("turn", "refund 16 17")
+        if is_example:
+            await answer("Refund order 16", value=False)
+            await answer("Refund order 17", value=True)
+        await answer("order 17", value=True)
+        await until(lambda: keys, "the bank is called")
+        await turn.cancel()
+        with pytest.raises(tallystick.RunCancelled):
+            await turn.result(timeout_s=60)
+        again = await client.agent("order/17").start("review_refund", 17)
+        assert await again.result(timeout_s=60) == "Order 17 was refunded before."
+        assert len(set(keys)) == 1
+        if is_example:
+            assert (await agent.get_state())["messages"][-1]["content"] == "The refund was declined.\n"
 
 
 async def test_the_chat_streams_and_refunds_after_an_approval(tmp_path):
