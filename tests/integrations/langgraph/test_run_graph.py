@@ -410,3 +410,46 @@ async def test_blocking_nodes_and_subgraphs_with_a_saver_of_ones_own(endpoints, 
             await client.answer(question.id, at)
         assert sorted(await run.result(timeout_s=60)) == [0, 1]
     assert len(keys) == len(set(keys)) == 2
+
+
+def test_a_model_with_the_tag_nostream_is_counted_but_not_shown():
+    async def hidden():
+        await Model().ainvoke("hello", {"tags": ["nostream"]}, stream=True)
+
+    deploy(sequence(hidden))
+    ended = outcome(job)
+
+    assert (ended.output, ended.usage["input_tokens"]) == ([], shared.INPUT_TOKENS)
+
+
+def test_each_key_has_its_own_thread():
+    @tallystick.workflow
+    async def keyed(agent):
+        return [(await run_graph(agent, deployed.graph, {"log": [key]}, key=key))["log"] for key in "ab"]
+
+    deploy(sequence(lambda: charge(9)))
+    assert outcome(keyed).result == [["a", 1], ["b", 2]]
+
+
+def test_a_replay_fails_if_its_output_was_removed():
+    async def scenario(_cluster, client):
+        async with client.worker(two_turns):
+            run = await client.agent("ann").start(two_turns)
+            await has_status(run, "waiting")
+            await TallystickSaver(client).adelete_thread("ann")
+            with pytest.raises(tallystick.NotFound, match="has been removed"):
+                await run.result()
+
+    deploy(sequence(lambda: charge(9)))
+    simulate(scenario)
+
+
+def test_the_turn_after_a_failure_has_the_results_of_finished_tools():
+    async def scenario(_cluster, client):
+        async with client.worker(chat):
+            await has_status(await client.agent("ann").start(chat, "wait"), "failed")
+            await (await client.agent("ann").start(chat, "hello")).result()
+        return await TestOwnGraph().conversation(client, "ann")
+
+    deploy(own_agent(shared.pay), tool_calls={"timeout_s": 5})
+    assert [each.text.startswith("booked") for each in simulate(scenario) if each.role == "tool"] == [True, False]
