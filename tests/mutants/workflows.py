@@ -92,6 +92,7 @@ GUARDS = (
     Guard(
         "workflow-attempts", replaced(Delays, "failed_attempts", lambda *_: 0), _run_deployed, ("attempts",), seeds=(1,)
     ),
+    Guard("workflow-pause-count", replaced(Delays, "failed_attempts", lambda *_: 0), _run, ("workflow pauses",)),
     Guard("workflow-deadline", replaced(Waits, "is_late", _at_once), _run_deployed, ("deadline",)),
     Guard(
         "workflow-vault", replaced(suspension, "is_ordinary", lambda _: False), _run_deployed, ("attempts",), seeds=(1,)

@@ -6,11 +6,11 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from types import TracebackType
-from typing import Final, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar, cast
 from weakref import WeakSet
 
 from tallystick._inspection.stacks import callers
@@ -127,6 +127,10 @@ class RunExecutor(ThreadPoolExecutor):
         future.add_done_callback(lambda _: threads.pop(task))
         if scope is not None and scope.run.workflow:  # A pool offers no way to choose the class of its futures.
             vars(future)["result"] = partial(cancels.result, future.result)
+            if scope.inside:
+                add_job = cast("Any", scope.run.execution).cancellation.add_job
+                with suppress(RuntimeError):  # The client has been closed.
+                    scope.run.loop.call_soon_threadsafe(add_job, scope.inside, future)
         return future
 
 

@@ -123,6 +123,7 @@ class WorkflowControl:
         if isinstance(error, Exception | None):
             await self._cancellation.note_outcome(call)
         elif isinstance(error, asyncio.CancelledError) and call.label not in WAITS:
+            self._output.was_cancelled(call)
             self._cancellation.note_if_own(call, error)
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:

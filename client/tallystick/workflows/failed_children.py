@@ -43,7 +43,7 @@ class FailedChildren:
         for name in names:
             with suppress(Refused):
                 run = (await self._store.get(*name, is_brief=True)).run
-                if run.status == workflow_pb2.RUN_STATUS_FAILED and run.parent == self._parent:
+                if run.status != workflow_pb2.RUN_STATUS_DONE and run.parent == self._parent:  # It may yet fail.
                     found.append([*name, run.retries])
         return found
 
@@ -51,7 +51,8 @@ class FailedChildren:
         """Retry what `that_ended` has returned, unless an earlier execution or a person has done so."""
         for agent, run_id, retries in children:
             try:
-                if (await self._store.get(agent, run_id, is_brief=True)).run.retries == retries:
+                run = (await self._store.get(agent, run_id, is_brief=True)).run
+                if run.status == workflow_pb2.RUN_STATUS_FAILED and run.retries == retries:
                     await self._store.retry(agent, run_id, retries)
             except Refused as error:
                 logger.warning(

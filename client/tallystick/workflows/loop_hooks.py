@@ -74,7 +74,10 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
         return getattr(self.__wrapped__, name)
 
     def __await__(self) -> Any:
-        return self.__wrapped__.__await__()
+        return self  # A task factory may await this in a coroutine of its own.
+
+    def __next__(self) -> Any:
+        return self.send(None)
 
     def send(self, value: Any) -> Any:
         return self._resume(self.__wrapped__.send, value)

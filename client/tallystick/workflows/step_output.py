@@ -30,6 +30,7 @@ class StepOutput:
         self._prefix = f"{steps_name(stored.token)}:"
         self._completed: set[str] = set()
         self._steps_with_text: set[str] = set()
+        self._cancelled_in: dict[str, list[tuple[str, int]]] = {}
         self._attempts_with_text: WeakSet[Scope] = WeakSet()
         self._earlier: WeakKeyDictionary[Scope, list[OutputEvent]] = WeakKeyDictionary()
 
@@ -55,7 +56,14 @@ class StepOutput:
         earlier = self.attempts.get(scope.inside, assumed)
         scope.attempt = self.attempts[scope.inside] = earlier + 1
         if earlier:
-            self._reset(scope.inside)
+            for name in (scope.inside, *self._take_cancelled(scope.inside)):
+                self._reset(name)
+
+    def was_cancelled(self, call: Call) -> None:
+        """Record that the text of a step is unfinished, so that it is withdrawn with that of a step around it."""
+        if call.name in self._steps_with_text and call.name not in self._completed:
+            for outer in call.caller.scope.chain[1:]:
+                self._cancelled_in.setdefault(outer.inside, []).append((call.name, self.attempts[call.name]))
 
     async def flush(self, scope: Scope) -> None:
         """Store the output of a step before its result, since a kept step emits nothing again."""
@@ -69,8 +77,9 @@ class StepOutput:
 
     async def withdraw(self, call: Call) -> None:
         """Withdraw the text of a step that has failed for good, before its failure is stored."""
-        if call.name in self._steps_with_text:
-            self._reset(call.name)
+        if names := [each for each in (call.name, *self._take_cancelled(call.name)) if each in self._steps_with_text]:
+            for name in names:
+                self._reset(name)
             await self._output.flush()
 
     async def keep_order(self, call: Call) -> None:
@@ -86,6 +95,9 @@ class StepOutput:
             inner = await scope.run.replay.stored.inside(call.name, {self._prefix + each.step for each in events})
         steps = set(map(self._label, [call.name, *inner]))
         self._output.move([event for event in events if event.step in steps])
+
+    def _take_cancelled(self, outer: str) -> list[str]:
+        return [name for name, attempt in self._cancelled_in.pop(outer, ()) if self.attempts[name] == attempt]
 
     def _reset(self, name: str) -> None:
         self._steps_with_text.discard(name)

@@ -66,6 +66,7 @@ _IF_BUSY: Final = {
 }
 _FOR_RUN: Final = (workflow_pb2.StartRunRequest, workflow_pb2.SendMessageRequest, workflow_pb2.SetScheduleRequest)
 _HELD: Final = "held"
+_LIKE_TIMESTAMP_S: Final = 1.5e9
 _PAGE: Final = 200
 
 logger = logging.getLogger(__name__)
@@ -403,6 +404,8 @@ def start_request(
     if run_id == "" or not isinstance(run_id, str | None):
         raise Invalid("the id of a run is a number, a UUID or a text that is not empty", metadata={"field": "id"})
     check_text(workflow=workflow, id=run_id)
+    if isinstance(at, int | float) and _LIKE_TIMESTAMP_S < at <= LONGEST_S:
+        logger.warning("`at` counts seconds from now, so %s starts in decades. Pass a time as a datetime", workflow)
     return workflow_pb2.StartRunRequest(
         agent=ref,
         id=run_id or "",

@@ -27,7 +27,7 @@ from tallystick.runs.scope import CURRENT, Scope
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.code import Code, retrieve, suspended
-from tallystick.workflows.store import Duration, WorkflowStore, milliseconds, unix_ms_of
+from tallystick.workflows.store import LONGEST_S, Duration, WorkflowStore, milliseconds, unix_ms_of
 from tallystick.workflows.suspension import Suspension, Wait
 from tallystick.workflows.values import Cancelled, RunCancelled, steps_name
 
@@ -180,6 +180,8 @@ class Waits:
 
     async def answer(self, call: Call, question: Question, timeout_s: float | None) -> JSON:
         """Ask a question unless an earlier execution has, and return its answer."""
+        if timeout_s is not None and timeout_s > LONGEST_S:
+            timeout_s = None
         # The uncaught `TimeoutError` of a poll would fail the run after its `finally` blocks had cleaned up. The run is
         # suspended at once instead, and `Agent.run` returns.
         if suspends := call.is_poll and not call.caller.scope.inside and not self._code.may_catch_error():

@@ -48,6 +48,9 @@ CLAIMED_AT_ONCE: Final = 50
 """Maximum number of runs that one request claims."""
 
 _LOOK_FOR_DEAD_S: Final = 0.2
+_HEAD_START_S: Final = 0.1
+_OUTDATED_S: Final = 60.0
+"""After it has left a run to newer code, an idle worker gives the others a head start for this long."""
 _SHARED: Final = (
     "agent.run shares run %s of agent %s with another caller or a worker, since equal calls join one run. If each "
     "call is to have a run of its own, give them different arguments, or use start"
@@ -96,6 +99,7 @@ class Worker:
         self._has_work = self._is_work_announced = False
         self._unanswered: workflow_pb2.ClaimRunsRequest | None = None
         self._last_run = ""
+        self._outdated_until_s = -math.inf
         self._news = asyncio.Event()
         self._is_stopping = False
         self._error: TallystickError | None = None
@@ -238,6 +242,8 @@ class Worker:
             for execution in self._executions.values() if self._has_work else ():
                 execution.press()
             await self._news.wait()
+            if self._has_work and not self._executions and self._calls.runtime.clock() < self._outdated_until_s:
+                await asyncio.sleep(_HEAD_START_S)  # Otherwise it could win every race for a run that it can't execute.
 
     async def _claim(self, limit: int, writer: OutputWriter) -> None:
         self._has_work, sent_s = False, self._calls.runtime.clock()
@@ -302,6 +308,8 @@ class Worker:
 
     def _on_executed(self, task: asyncio.Task[None]) -> None:
         execution = self._executions.pop(task)
+        if execution.suspension.is_handed_back:
+            self._outdated_until_s = self._calls.runtime.clock() + _OUTDATED_S
         if test := UNDER_TEST.get():
             test.on_executed()
         if execution.id == self._last_run and execution.is_end_stored:
@@ -404,12 +412,17 @@ async def run_here(
     )
     if (execution := current_execution()) is not None and execution.store.is_same(store):
         execution.check_other_agent(agent)
+        request.parent.agent, request.parent.id = execution.agent[1], execution.id
 
     async def run(key: str) -> JSON:
         request.id = (key or store.calls.runtime.new_key())[-20:]
         request.reserves = True
+        if execution is not None and request.HasField("parent"):
+            request.inherits_cancel = not execution.cancellation.is_delivered
         answer = await store.start(request, arguments)
         started = answer.run
+        if key and started.status == workflow_pb2.RUN_STATUS_FAILED:  # The calling run tries this call again.
+            await store.retry(agent, started.id, started.retries)
         for held in filter(is_hold, started.questions):  # This wakes it, since the caller may have other code.
             await store.questions.withdraw(agent, question_id=held)
         if started.behind:

@@ -86,6 +86,36 @@ def test_a_cancel_reaches_every_task_of_a_pool(client, how):
 
 
 @tallystick.workflow
+def booking_with_progress(agent):
+    def book():
+        until_sync(lambda: "cancelled" in effects)
+        time.sleep(0.3)  # Cleanup that didn't wait would come first.
+        effects.append("booked")
+
+    @tallystick.step
+    def show_progress():
+        agent.executor().submit(book)
+        effects.append("begun")
+        until_sync(lambda: tallystick.emit(".") and False)
+
+    try:
+        show_progress()
+    finally:
+        effects.append("cancelled")
+        tidy_up("undone")
+
+
+def test_the_cleanup_waits_for_what_a_step_has_given_to_the_runs_pool(client):
+    with client.worker(booking_with_progress):
+        run = client.agent("progress").start(booking_with_progress)
+        until_sync(lambda: effects)
+        run.cancel()
+        with pytest.raises(tallystick.RunCancelled):
+            run.result(timeout_s=WITHIN_S)
+    assert effects == ["begun", "cancelled", "booked", "undone"]
+
+
+@tallystick.workflow
 async def threaded_booking(agent, cleans_up):
     try:
         await asyncio.to_thread(lambda: [outlast_cancel(number) for number in range(3)])

@@ -15,6 +15,7 @@ from tallystick_node.sim.loop import State
 from tests.seeds.workflows import checks
 from tests.seeds.workflows.frozen_clocks import FrozenClocks
 from tests.seeds.workflows.jobs import WITNESS, WORKFLOWS, Fact, Witness, fragile
+from tests.seeds.workflows.pauses import LongPauses, patient
 from tests.seeds.workflows.users import NAMESPACE, Stuck, Users, WorkflowRecords
 
 WORKERS: Final = 2
@@ -42,11 +43,13 @@ class WorkflowLoad:
         self.records = WorkflowRecords()
         self._client = cluster.connect(NAMESPACE, timeout_s=_CALL_S, actor="user")
         self._users = Users(self._client, self.records, random.Random(self._rng.random()), lambda: cluster.now_s)
+        self._pauses = LongPauses(self._client, lambda: cluster.now_s)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def run(self) -> None:
         """Start the users and workers, and return when the faults of the workers are over."""
         self._tasks = [asyncio.create_task(each) for each in (self._users.run(), self._watch_clocks())]
+        self._tasks.append(asyncio.create_task(self._pauses.run(self._ends_s)))
         await asyncio.gather(*(self._disturb(place, random.Random(self._rng.random())) for place in range(WORKERS)))
         self._users.slow_down()
 
@@ -60,6 +63,8 @@ class WorkflowLoad:
         self._tasks.append(finishing)
         living = [worker.task for worker in self._workers.values()]
         done, _ = await asyncio.wait([*self._tasks, *living], return_when=asyncio.FIRST_COMPLETED)
+        if complaints := list(self._pauses.broken(self.records.facts, self._clock_error_s)):
+            return complaints
         try:
             for task in done:
                 task.result()
@@ -170,5 +175,5 @@ class _Worker:
         await self.task
 
     async def _main(self) -> None:
-        async with self._client, self._client.worker(*WORKFLOWS, concurrency=3, ttl_s=TTL_S, grace_s=1.0):
+        async with self._client, self._client.worker(*WORKFLOWS, patient, concurrency=3, ttl_s=TTL_S, grace_s=1.0):
             await self._stops.wait()

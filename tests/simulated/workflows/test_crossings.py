@@ -1,0 +1,192 @@
+"""Retries, cancels and erasures where work is nested or parallel, and workers that share their loop or their runs."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sys
+from contextlib import suppress
+
+import pytest
+
+import tallystick
+from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+
+
+@tallystick.step(attempts=1)
+async def use_provider(seconds):
+    tallystick.usage(calls=1)
+    happened.append("called")
+    await asyncio.sleep(seconds)
+    if "repaired" not in happened:
+        raise ConnectionError
+
+
+@tallystick.workflow
+async def provided(agent, seconds):
+    await use_provider(seconds)
+    return seconds
+
+
+@tallystick.workflow
+async def fan_of_provided(agent):
+    children = [await agent.client.agent(f"child-{each}").start(provided, each) for each in (0, 1, 2)]
+    return await asyncio.gather(*(child.result() for child in children))
+
+
+@tallystick.workflow
+async def runs_provided(agent, seconds):
+    return await agent.client.agent("child").run(provided, seconds)
+
+
+@simulated()
+async def test_a_retry_reaches_awaited_children_that_failed_after_their_parent(cluster, client, caplog):
+    async with client.worker(fan_of_provided, provided):
+        run = await client.agent("a").start(fan_of_provided)
+        await cluster.sleep(1.5)
+        happened.append("repaired")
+        await run.retry()
+        assert await run.result() == [0, 1, 2]
+    assert "cannot retry" not in caplog.text
+
+
+@simulated()
+async def test_a_retry_reaches_a_child_in_agent_run(cluster, client):
+    async with client.worker(runs_provided):
+        run = await client.agent("a").start(runs_provided, 0)
+        await has_status(run, "failed")
+        happened.append("repaired")
+        await run.retry()
+        assert await run.result() == 0
+    assert (await run.info()).usage == {"calls": 2}
+
+
+@simulated()
+async def test_a_cancel_reaches_a_child_in_agent_run(cluster, client):
+    async with client.worker(runs_provided, provided):
+        run = await client.agent("a").start(runs_provided, 2)
+        await has_happened("called")
+        await run.cancel()
+        await cluster.sleep(15)
+    assert [each.status async for each in client.runs()] == ["cancelled"] * 2
+    assert happened == ["called"]
+
+
+@tallystick.step
+async def says_half(number):
+    await tallystick.emit("half")
+    await asyncio.sleep(5)
+
+
+@tallystick.step(attempts=2, timeout_s=0.2)
+async def impatient(recovers):
+    happened.append("attempt")
+    if not (recovers and len(happened) == 2):
+        await says_half(len(happened))
+
+
+@tallystick.workflow
+async def falls_back_after_half(agent, recovers):
+    with suppress(TimeoutError):
+        await impatient(recovers)
+    await tallystick.emit("fallback")
+
+
+@pytest.mark.parametrize("recovers", [False, True])
+@simulated()
+async def test_a_failed_attempt_withdraws_the_text_of_steps_that_it_cancelled(cluster, client, recovers):
+    shown = {}
+    async with client.worker(falls_back_after_half):
+        async for event in (await client.agent("a").start(falls_back_after_half, recovers)).output():
+            if event.kind != "end":
+                shown[event.step] = event.value if event.kind == "value" else None
+    assert list(filter(None, shown.values())) == ["fallback"]
+
+
+@tallystick.workflow
+async def exits_in_a_task(agent):
+    async def leave():
+        await note("begun")
+        sys.exit(1)
+
+    await asyncio.create_task(leave())
+
+
+@pytest.mark.slow
+def test_sys_exit_fails_a_task_that_a_task_factory_has_wrapped(tmp_path):
+    async def traced(coroutine):
+        return await coroutine
+
+    def factory(loop, coroutine, **options):
+        task = asyncio.Task(traced(coroutine), loop=loop, **options)
+        task.add_done_callback(lambda _: coroutine.close())
+        return task
+
+    async def main():
+        asyncio.get_running_loop().set_task_factory(factory)
+        async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
+            await client.agent("a").run(exits_in_a_task)
+
+    with pytest.raises(RuntimeError, match=r"called sys\.exit"):
+        asyncio.run(main())
+
+
+@tallystick.workflow(name="versioned")
+async def without_option(agent):
+    return "old"
+
+
+@tallystick.workflow(name="versioned")
+async def with_option(agent, option=0):
+    return "new"
+
+
+@pytest.mark.slow
+@simulated()
+async def test_faster_old_workers_let_a_new_one_take_its_runs(cluster, client):
+    async with cluster.connect(name="far") as far, far.worker(with_option):
+        cluster.delay("far", "a", 0.02, least_s=0.02)
+        async with client.worker(without_option), client.worker(without_option):
+            run = await client.agent("a").start(with_option, option=1)
+            assert await run.result(timeout_s=30) == "new"
+
+
+@tallystick.workflow
+async def asks_without_end(agent):
+    return await agent.ask("Ready?", timeout_s=math.inf)
+
+
+@simulated()
+async def test_an_endless_timeout_waits_and_a_timestamp_in_at_warns(cluster, client, caplog):
+    async with client.worker(asks_without_end):
+        await has_status(await client.agent("a").start(asks_without_end), "waiting")
+    await client.agent("b").start(asks_without_end, at=cluster.now + 60)
+    assert "starts in decades" in caplog.text
+
+
+@tallystick.workflow
+async def copies_address(agent):
+    @tallystick.step
+    async def copy():
+        happened.append("begun")
+        while "erased" not in happened:
+            with suppress(asyncio.CancelledError):  # A step on a thread would go on too.
+                await asyncio.sleep(0.1)
+        for name in ("other", agent.name):
+            with suppress(tallystick.StaleOwner, asyncio.CancelledError):
+                await agent.client.agent(name).update({"address": "Elm Street"})
+        happened.append("ended")
+
+    await copy()
+
+
+@simulated()
+async def test_the_step_of_an_erased_run_appends_to_no_agent(cluster, client):
+    async with client.worker(copies_address):
+        run = await client.agent("a").start(copies_address)
+        await has_happened("begun")
+        await run.cancel(force=True)
+        await client.agent("a").erase()
+        happened.append("erased")
+        await has_happened("ended")
+    assert [await client.agent(name).get_state() for name in ("a", "other")] == [{}, {}]
