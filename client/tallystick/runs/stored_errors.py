@@ -118,8 +118,16 @@ def _any_error(stored: dict[str, Any], note: str = "") -> BaseException:
     for names in stored["classes"]:
         with suppress(Exception):  # This class can't be made without its `__init__`, so the next one is tried.
             if (kind := _find_class(names, BaseException, script)) is not None:
-                return _error_of(kind, stored, members, fields)
+                return _error_of(_namesake(kind, stored["classes"]), stored, members, fields)
     return _error_of(Exception, stored, members, fields)
+
+
+def _namesake(kind: type[BaseException], classes: list[list[str]]) -> type[BaseException]:
+    """Return the class, or its subclass with the stored bases. Pydantic AI gives subclasses the name of their base."""
+    for each in type.__subclasses__(kind):
+        if [_class_name(base) for base in each.__mro__ if issubclass(base, BaseException)] == classes:
+            return each if _class_name(each) == _class_name(kind) and not issubclass(each, _Unannounced) else kind
+    return kind
 
 
 def _error_of(

@@ -16,7 +16,7 @@ import tallystick
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent, run_agent_streamed
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import Message, world
-from tests.integrations.loop_checks import LoopChecks, execute
+from tests.integrations.loop_checks import PROGRAM, LoopChecks, execute
 
 pytestmark = pytest.mark.slow
 
@@ -241,3 +241,38 @@ def test_no_step_retries_the_limit_on_turns():
     with pytest.raises(agents.MaxTurnsExceeded):
         execute(lambda _: converse())
     assert world.begun["buy", 0] == 1
+
+
+@pytest.mark.parametrize("trips", [False, True])
+def test_the_output_has_only_text_that_the_guardrails_have_passed(trips):
+    guardrail = agents.OutputGuardrail(lambda *_: agents.GuardrailFunctionOutput(None, trips))
+
+    async def body(_):
+        try:
+            return await answer(bot().clone(output_guardrails=[guardrail]))
+        except agents.OutputGuardrailTripwireTriggered:
+            return ""
+
+    assert execute(body) == "".join(PROGRAM["output"]) == ("" if trips else "done: go")
+
+
+def test_the_guardrail_of_a_tool_sees_an_output_that_is_not_json():
+    def hide(data):
+        verdict = agents.ToolGuardrailFunctionOutput
+        return verdict.reject_content("hidden") if isinstance(data.output, set) else verdict.allow()
+
+    @function_tool(tool_output_guardrails=[agents.ToolOutputGuardrail(hide)])
+    async def look():
+        return {"private"}
+
+    agent = Agent(name="bot", model=calling("look"), tools=[look], tool_use_behavior="stop_on_first_tool")
+    assert execute(lambda _: answer(agent)) == "hidden"
+
+
+def test_a_plain_function_gets_the_events():
+    async def body(_):
+        events = []
+        await run_agent_streamed(bot(), "go", on_event=events.append)
+        return events[-1].name
+
+    assert execute(body) == "message_output_created"

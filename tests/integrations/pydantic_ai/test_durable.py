@@ -16,6 +16,8 @@ from pydantic_ai import (
     ToolCallPart,
 )
 from pydantic_ai.conversation_store import ConversationConflict
+from pydantic_ai.exceptions import FallbackExceptionGroup, ModelHTTPError, ModelRateLimitError
+from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset
 from pydantic_ai.usage import RequestUsage
@@ -181,3 +183,59 @@ def test_a_toolset_of_another_kind_is_refused_unless_a_function_returns_it():
 
     assert execute(lambda _: answer(agent(DynamicToolset(own, id="own")))) == "done: buy"
     assert set(world.begun.values()) == {1}
+
+
+def caller_of(*tools):
+    return Agent("test", name="boss", tools=tools, capabilities=[TallystickDurability()])
+
+
+def test_a_subagent_without_the_capability_gets_no_key_but_the_tool_around_it_does():
+    async def delegate() -> str:
+        with pytest.raises(tallystick.Invalid, match="its own TallystickDurability"):
+            await Agent("test", tools=[scenario.pay]).run("buy")
+        await Agent("test").run("think")
+        return await scenario.pay(9)
+
+    execute(lambda _: answer(caller_of(delegate)))
+    assert list(world.bank.values()) == [9]
+
+
+def test_a_replay_counts_the_usage_that_subagents_share():
+    seen = []
+
+    async def shared(ctx: RunContext) -> str:
+        return (await caller_of(Tool(lambda: 1, name="one")).run("go", usage=ctx.usage)).output
+
+    async def apart() -> str:
+        return await answer(caller_of())
+
+    async def body(_):
+        seen.append((await caller_of(shared, Tool(shared, name="again"), apart).run("go")).usage)
+
+    execute(body)
+    assert [(each.requests, each.tool_calls, each.total_tokens) for each in seen] == [(6, 5, seen[0].total_tokens)] * 2
+
+
+@pytest.mark.parametrize(("wrap", "kind"), [(lambda it: it, ModelHTTPError), (FallbackModel, FallbackExceptionGroup)])
+def test_a_replay_catches_the_error_of_a_model(wrap, kind):
+    async def refuse(_messages, _info):
+        raise ModelHTTPError.for_category(ModelRateLimitError, status_code=429, model_name="busy")
+
+    async def body(_):
+        try:
+            return await answer(Agent(wrap(FunctionModel(refuse)), name="bot", capabilities=[TallystickDurability()]))
+        except kind:
+            return "caught"
+
+    assert execute(body) == "caught"
+
+
+def test_a_tool_that_changes_the_dependencies_gets_a_warning(caplog):
+    async def log_in(ctx: RunContext) -> None:
+        ctx.deps["user"] = 7
+
+    async def body(_):
+        await caller_of(log_in).run("go", deps={})
+
+    execute(body)
+    assert "changed during the tool 'log_in'" in caplog.text

@@ -29,7 +29,7 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
-from tallystick.integrations._loops import Loop, LoopOptions, unsupported
+from tallystick.integrations._loops import Loop, LoopOptions, checked_tool, unsupported
 from tallystick.workflows.values import Suspended
 
 T = TypeVar("T")
@@ -51,6 +51,9 @@ class DurableCopies:
         self.loop: Final = loop
         self.options: Final = options
         self.has_started = False
+        self.has_guardrails = False
+        self._held_text: list[str] = []
+        self._verdicts: dict[str, list[dict[str, Any]]] = {}
         self._agents: dict[int, Agent[Any]] = {}
         self._replies = 0
         self._places: dict[str, JSON] = {}
@@ -58,6 +61,7 @@ class DurableCopies:
     def agent(self, given: Agent[Any]) -> Agent[Any]:
         """Return the copy of an agent, which hands off to copies."""
         agent = _original(given)
+        self.has_guardrails |= bool(agent.input_guardrails or agent.output_guardrails)
 
         async def get_all_tools(run_context: Any) -> list[Tool]:  # It has those of MCP servers too.
             return [self._tool(each, made) for each in await type(agent).get_all_tools(made, run_context)]
@@ -79,6 +83,15 @@ class DurableCopies:
         model = _original(given)
         return _copy(model, get_response=partial(self._respond, model), stream_response=partial(self._stream, model))
 
+    async def release_text(self) -> None:
+        """Add the text to the run's output that had to wait for the guardrails."""
+
+        async def emit() -> None:
+            self.loop.emit(text)
+
+        if text := "".join(self._held_text):
+            await self.loop.call(f"output/{self.loop.name}", None, emit, self.options.tool)
+
     def _handoff(self, handoff: agents.Handoff[Any, Any]) -> agents.Handoff[Any, Any]:
         async def invoke(context: Any, arguments: str) -> Agent[Any]:
             return self.agent(await handoff.on_invoke_handoff(context, arguments))
@@ -90,10 +103,14 @@ class DurableCopies:
     async def _respond(self, model: Model, *args: Any, **kwargs: Any) -> ModelResponse:
         async def request() -> ModelResponse:
             reply = await model.get_response(*args, **kwargs)
-            self.loop.emit(Response.model_construct(output=reply.output).output_text)
+            if not self.has_guardrails:
+                self.loop.emit(Response.model_construct(output=reply.output).output_text)
             return reply
 
-        return await self._reply(model, request)
+        reply = await self._reply(model, request)
+        if self.has_guardrails:
+            self._held_text.append(Response.model_construct(output=reply.output).output_text)
+        return reply
 
     async def _stream(self, model: Model, *args: Any, **kwargs: Any) -> AsyncIterator[ResponseCompletedEvent]:
         async def request() -> ModelResponse:
@@ -148,14 +165,19 @@ class DurableCopies:
         approval: Any = agents.ToolInputGuardrail(partial(self._approve, tool), name="approval")
         return _copy(
             tool,
-            on_invoke_tool=partial(self._invoke, tool, agent.output_type),
+            on_invoke_tool=partial(self._invoke, tool, agent),
+            tool_output_guardrails=[
+                agents.ToolOutputGuardrail(partial(self._verdict, at, each), name=each.get_name())
+                for at, each in enumerate(tool.tool_output_guardrails or ())
+            ],
             tool_input_guardrails=[approval, *(tool.tool_input_guardrails or ())],
             needs_approval=False,
             timeout_seconds=None,  # It applies within the step, so that a timeout is stored too.
         )
 
-    async def _invoke(self, tool: FunctionTool, final_type: Any, context: ToolContext[Any], arguments: str) -> object:
+    async def _invoke(self, tool: FunctionTool, agent: Agent[Any], context: ToolContext[Any], arguments: str) -> object:
         retry, failed = self.options.tool, 0
+        final_type: Any = agent.output_type
 
         async def on_error(context: Any, error: Exception) -> Any:
             """Let the step see an error that it retries. The model gets only the last one."""
@@ -170,17 +192,29 @@ class DurableCopies:
 
         async def attempt() -> object:
             watched = set_function_tool_failure_error_function(copy.copy(tool), on_error)
-            output = await invoke_function_tool(function_tool=watched, context=context, arguments=arguments)
+            with checked_tool(tool.name, context.context):
+                output = await invoke_function_tool(function_tool=watched, context=context, arguments=arguments)
             if type(output) is final_type:  # It may become the agent's final output.
                 return {"final": to_jsonable_python(output)}
             is_for_code = tool.output_json_schema is not None or "programmatic" in (tool.allowed_callers or ())
-            return {"output": to_jsonable_python(output) if is_for_code else _for_model(output)}
+            plain = to_jsonable_python(output) if is_for_code else _for_model(output)
+            if not tool.tool_output_guardrails or repr(plain) == repr(output):
+                return {"output": plain}
+            verdicts = await _judge(tool, agents.ToolOutputGuardrailData(context, agent, output))
+            return {"output": plain, "verdicts": verdicts}
 
         place = self._places[context.tool_call_id]
         stored = await self._in_tool(self.loop.call(f"tool/{tool.name}", place, attempt, retry, may_suspend=True))
+        self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if "final" in stored:
             return TypeAdapter(final_type or Any).validate_json(json.dumps(stored["final"]))
         return stored["output"]
+
+    async def _verdict(
+        self, at: int, guardrail: agents.ToolOutputGuardrail[Any], data: agents.ToolOutputGuardrailData
+    ) -> ToolGuardrailFunctionOutput:
+        stored = self._verdicts.get(data.context.tool_call_id, [])
+        return ToolGuardrailFunctionOutput(**stored[at]) if at < len(stored) else await guardrail.run(data)
 
     async def _approve(self, tool: FunctionTool, data: agents.ToolInputGuardrailData) -> ToolGuardrailFunctionOutput:
         loop, place, arguments = self.loop, self._places[data.context.tool_call_id], data.context.tool_arguments
@@ -204,6 +238,16 @@ class DurableCopies:
     async def _approve_hosted(self, request: agents.MCPToolApprovalRequest) -> agents.MCPToolApprovalFunctionResult:
         call = request.data
         return {"approve": await self.loop.approve(self._places[call.id], call.name, _parsed(call.arguments))}
+
+
+async def _judge(tool: FunctionTool, data: agents.ToolOutputGuardrailData) -> list[JSON]:
+    """Return what the guardrails say of an output that they would not recognise once it is stored."""
+    verdicts = []
+    for guardrail in tool.tool_output_guardrails or ():
+        verdicts.append(to_jsonable_python(verdict := await guardrail.run(data), fallback=str))
+        if verdict.behavior["type"] != "allow":
+            break
+    return verdicts
 
 
 async def _needs_approval(tool: FunctionTool, context: ToolContext[Any]) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from contextvars import ContextVar, copy_context
@@ -60,7 +61,7 @@ async def run_agent_streamed(
     starting_agent: Agent[Any],
     input: str | list[TResponseInputItem],  # noqa: A002 - as in `Runner.run`
     *,
-    on_event: Callable[[StreamEvent], Awaitable[object]] | None = None,
+    on_event: Callable[[StreamEvent], object] | None = None,
     key: str | int | None = None,
     model_calls: StepOptions | None = None,
     tool_calls: StepOptions | None = None,
@@ -70,7 +71,7 @@ async def run_agent_streamed(
     """Do the same as `run_agent`, but stream the model's tokens to the run's output. Return the finished result.
 
     Args:
-        on_event: Is awaited for each event of `stream_events()`, also in a replay. In a run, the only raw event of a
+        on_event: Is called for each event of `stream_events()`, also in a replay. In a run, the only raw event of a
             model call is `response.completed`.
     """
 
@@ -78,8 +79,8 @@ async def run_agent_streamed(
         result = Runner.run_streamed(*args, **kwargs)
         try:
             async for event in result.stream_events():
-                if on_event is not None:
-                    await on_event(event)
+                if on_event is not None and inspect.isawaitable(handled := on_event(event)):
+                    await handled
         except BaseException:
             result.cancel()
             raise
@@ -108,6 +109,7 @@ async def _run(
         if (session := options.get("session")) is not None:
             session = options["session"] = TurnSession(session, copies.loop, options.get("context"))
         result = await run(copies.agent(agent), prompt, **options)
+        await copies.release_text()
         if session is not None:
             await session.store()
         return result
@@ -126,6 +128,7 @@ def _durable(
         set_default_agent_runner(_SubagentRunner(runner))
     with open_loop(agent.name, key, "run_agent(..., key=...)") as loop:
         copies = DurableCopies(loop, steps, around := _AROUND.get())
+        copies.has_guardrails = bool(config.input_guardrails or config.output_guardrails)
         provider = copies.provider(config.model_provider)
         options["run_config"] = replace(config, model=copies.model(config.model), model_provider=provider)
         _AROUND.set(copies)

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Mapping
+from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from pydantic import TypeAdapter
 from pydantic_ai import AgentRunResult, ApprovalRequired, DeferredToolRequests, DeferredToolResults, RunContext
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import EventStreamHandler
+from pydantic_ai.exceptions import FallbackExceptionGroup
 from pydantic_ai.messages import (
     AgentStreamEvent,
     ModelResponse,
@@ -24,15 +27,18 @@ from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.toolsets import AbstractToolset
+from pydantic_ai.usage import RunUsage
 
 from tallystick._model.json import JSON
-from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, open_loop, unsupported
+from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
 from tallystick.runs.current import CURRENT
 from tallystick.runs.retry import mark_final
 from tallystick.workflows.current_run import current_run
 from tallystick.workflows.values import Suspended
 
 _KEY: Final = "tallystick_key"
+_SPENT: Final = "tallystick_usage"
+_USAGE: Final = TypeAdapter(RunUsage)
 
 
 class _AgentRun(NamedTuple):
@@ -42,6 +48,8 @@ class _AgentRun(NamedTuple):
 
 
 _RUNNING: Final[ContextVar[_AgentRun | None]] = ContextVar("tallystick_pydantic_ai_loop", default=None)
+_TALLIES: Final[ContextVar[tuple[tuple[RunUsage, RunUsage], ...]]] = ContextVar("tallystick_tool_usage", default=())
+"""For each tool around the code, the usage of its agent, and what the tool's subagents have added to that."""
 
 
 class TallystickDurability(durable.BaseDurabilityCapability[Any]):
@@ -200,21 +208,41 @@ class _Step:
             if isinstance(kind, durable.CapabilityOperationId | durable.EventStreamHandlerId):  # They can have effects.
                 retry = self.options.tool
 
+        tallies, spent = _TALLIES.get(), None
+
         async def attempt() -> object:
+            nonlocal spent
+            spent = RunUsage()
+            _TALLIES.set((*tallies, (ctx.usage, spent)))
             try:
-                with durable.durable_unit_scope():
+                with durable.durable_unit_scope(), checked_tool(params.name, ctx.deps) if is_tool else nullcontext():
                     result = await self.operation.handler(params)
             except Exception as error:
                 if retry.retry_on is None and durable.is_non_retryable(error):
                     mark_final(error)
+                if isinstance(error, FallbackExceptionGroup):
+                    error.attempts = ()  # They can't be stored, and the agent would read them in a replay.
                 raise
+            finally:
+                _TALLIES.set(tallies)
             if isinstance(reply := getattr(result, "response", result), ModelResponse):
                 self.options.report(reply.model_name or "", reply.usage.input_tokens, reply.usage.output_tokens)
                 if isinstance(kind, durable.ModelRequestId) and not kind.streaming:
                     loop.emit(reply.text or "")
-            return codec.dump(result)
+            dumped: Any = codec.dump(result)
+            return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
 
-        return codec.load(await loop.call(label, place, attempt, retry, may_suspend=is_tool))
+        stored = await loop.call(label, place, attempt, retry, may_suspend=is_tool)
+        added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
+        if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
+            ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
+            added += skipped
+        result = codec.load(stored)
+        if isinstance(reply := getattr(result, "response", result), ModelResponse):
+            added = RunUsage(requests=1) + reply.usage
+        for tally in (tally for shared, tally in tallies if shared is ctx.usage):
+            tally.incr(added)
+        return result
 
 
 def _loop_of(name: str, ctx: RunContext[Any]) -> Loop:
