@@ -80,24 +80,32 @@ def sync_first(_agent: Any, portal: Portal, inner: Agent, key: str, /, **waits: 
 
 def _async_wait(portal: Portal, wait: Any) -> Callable[..., Any]:
     if isinstance(wait, partial):
-        return partial(_async_wait(portal, wait.func), *wait.args, **wait.keywords)
+        start, args, options = _async_wait(portal, wait.func), wait.args, dict(wait.keywords)
+        if getattr(start, "__name__", "") == "results":
+            args = tuple(map(_async_runs, (*args, options.pop("children")) if "children" in options else args))
+        return partial(start, *args, **options)
     with suppress(AttributeError):
         own, inner = unwrapped(wait.__self__)
-        if own is portal and wait.__name__ in ("ask", "receive", "result", "sleep"):
+        if own is portal and wait.__name__ in ("ask", "receive", "result", "results", "sleep"):
             return cast("Callable[..., Any]", getattr(inner, wait.__name__))
     raise Invalid(
-        "in the blocking client, agent.first takes the waits ask, receive, sleep and result, which you haven't called: "
+        "in the blocking client, agent.first takes the waits ask, receive, sleep, result and results, uncalled: "
         "agent.first(reply=agent.receive, reminder=functools.partial(agent.sleep, 60)). A thread can't be cancelled, "
         "so start other work as a child run and pass its `result`"
     )
 
 
 def sync_results(_agent: Any, portal: Portal, inner: Agent, children: Iterable[Any], **options: bool) -> list[Any]:
+    """Wait for the runs of blocking handles."""
+    return portal.run(inner.results(_async_runs(children), **options))
+
+
+def _async_runs(children: Iterable[Any]) -> list[Any]:
     """Collect the runs on the caller's thread, since a generator may start them."""
     runs = list(children)
     with suppress(AttributeError):  # `Agent.results` refuses what is no run.
         runs = [unwrapped(each)[1] for each in runs]
-    return portal.run(inner.results(runs, **options))
+    return runs
 
 
 def sync_worker(client: Any, portal: Portal, inner: Client, /, *workflows: Workflow[Any], **options: Any) -> Worker:

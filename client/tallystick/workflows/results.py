@@ -54,7 +54,8 @@ async def results(runs: Sequence[RunHandle[Any]], *, return_exceptions: bool) ->
         while left := {at: (run.agent, run.id) for at, run in enumerate(runs) if at not in outcomes}:
             identity: JSON = [[[at, *name] for at, name in left.items()], return_exceptions]
             look = partial(_ends, execution, left, not return_exceptions)
-            ends: Any = await execution.waits.recorded("agent.results", identity, None, look)
+            came = partial(_over_unix_ms, execution.store, list(left.values()), not return_exceptions)
+            ends: Any = await execution.waits.recorded("agent.results", identity, None, look, came)
             shapes = ends.shape if isinstance(ends, Shaped) else {}
             for at, *kept in without_shape(ends):
                 shaped = [Shaped(kept[0], shapes[str(at)])] if str(at) in shapes else kept
@@ -88,6 +89,15 @@ async def _ends(execution: Execution, names: dict[int, tuple[str, str]], fails_e
         count = len(unended) if all(run.parent == own for run in unended.values()) else 1
         wait = replace(wait, runs=tuple(unended), ends=count, wakes_on_failure=fails_early)
         await execution.waits.waiting(wait, partial(_until_over, store, list(unended.values()), wait))
+
+
+async def _over_unix_ms(store: WorkflowStore, names: list[tuple[str, str]], fails_early: bool) -> int:
+    """Return the time of the end that settles the outcome, or 0 if that hasn't come. It decides races."""
+    found = [run async for run in store.get_many(names) if run]
+    ended = [run for run in found if STATUSES[run.status].has_ended]
+    if fails_early and (failures := [run.ended_unix_ms for run in ended if _has_failed(run)]):
+        return min(failures)
+    return max((run.ended_unix_ms for run in ended), default=0) if len(ended) == len(found) else 0
 
 
 async def _until_over(store: WorkflowStore, runs: Sequence[RunInfo], wait: Wait) -> None:

@@ -264,10 +264,10 @@ def _detail(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> 
         *(["a message"] if run.wants_message else []),
         *(f"the answer to question {each}" for each in run.questions[:1]),
         *(
-            f"run {each.id} of agent {each.agent}" if each.id else "a run that you may not read"
+            (f"run {each.id} of agent {each.agent}" if each.id else "a run that you may not read")
+            + (f" and {len(run.awaited) - 1} more" if len(run.awaited) > 1 else "")
             for each in run.awaited[:1]
         ),
-        *([f"{len(run.awaited) - 1} more runs"] if len(run.awaited) > 1 else []),
         *([f"{_time(run.due_unix_ms):%Y-%m-%d %H:%M:%S} UTC"] if run.due_unix_ms > now_unix_ms else []),
     ]
     if awaited:

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from concurrent import futures
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -306,3 +307,15 @@ def test_a_blocking_parent_gives_up_its_thread_while_it_waits_for_results(client
         for each in (0, 2, 4):
             client.agent(f"inverse/{each}").send("go")
         assert run.result(timeout_s=WITHIN_S) == [0.5, "ZeroDivisionError", 0.25]
+
+
+@tallystick.workflow
+def faster_team(agent):
+    slow, fast = (agent.client.agent(f"team/{each}").start(inverse, each) for each in (2, 4))
+    return list(agent.first(slow=partial(agent.results, [slow, fast]), fast=partial(agent.results, children=[fast])))
+
+
+def test_blocking_waits_for_results_can_race(client):
+    with client.worker(faster_team, inverse):
+        client.agent("team/4").send("go")
+        assert client.agent("teams").start(faster_team).result(timeout_s=WITHIN_S) == ["fast", [0.25]]

@@ -107,3 +107,33 @@ async def test_it_works_outside_a_workflow(cluster, client):
         assert list(map(str, await agent.results(children, return_exceptions=True))) == ["0", "no good after 0"]
     with pytest.raises(tallystick.Invalid, match="takes the runs"):
         await agent.results(["child/0"])
+
+
+@tallystick.workflow
+async def with_deadline(agent, plans, **options):
+    children = await started(agent, plans)
+    try:
+        return (await agent.first(team=agent.results(children, **options), deadline=agent.sleep(10)))[0]
+    except ValueError:
+        return "error"
+
+
+@pytest.mark.parametrize(
+    ("plans", "return_exceptions", "winner"),
+    [
+        ([(7, 0), (13, 1)], False, "deadline"),
+        ([(7, "bad"), (13, "bad")], False, "error"),
+        ([(7, "bad"), (13, 1)], True, "deadline"),
+        ([(7, "bad"), (8, 1)], True, "team"),
+    ],
+)
+@simulated()
+async def test_stored_times_decide_a_race_that_no_worker_has_seen(cluster, client, plans, return_exceptions, winner):
+    async with client.worker(child):
+        async with client.worker(with_deadline):
+            run = await client.agent("lead").start(with_deadline, plans, return_exceptions=return_exceptions)
+            await has_status(run, "waiting")
+            assert " and 1 more or " in (await run.info()).detail
+        await cluster.sleep(13)
+    async with client.worker(with_deadline):
+        assert await run.result() == winner
