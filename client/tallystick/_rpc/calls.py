@@ -23,7 +23,7 @@ from tallystick._model.log import Consistency
 from tallystick._rpc.cancellation import Background, cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint, Endpoints
 from tallystick._rpc.environment import Environment
-from tallystick._rpc.retry import Failure, Retry, failure_of
+from tallystick._rpc.retry import Failure, OutageLog, Retry, failure_of
 from tallystick._rpc.session import Session
 from tallystick._rpc.token import Token
 from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Refused, TallystickError, Unavailable
@@ -90,6 +90,7 @@ class Calls:
         self.background = Background()
         self.reconnecting = asyncio.Lock()
         self.looking_for_workers = asyncio.Lock()
+        self.outages = OutageLog()
         self.runs_to_read: dict[str, dict[asyncio.Future[Any], tuple[str, str]]] = {}
         self.before_write: Callable[[object], None] | None = None
         self.closed = False

@@ -87,10 +87,24 @@ def wait_s(attempt: int, rng: Random) -> float:
     return rng.uniform(0.0, min(MAX_S, INITIAL_S * 2 ** min(attempt, _DOUBLINGS)))
 
 
+class OutageLog:
+    """Logs the lasting failures of a client's watches. Thousands may fail together, so it leaves out repetitions."""
+
+    def __init__(self) -> None:
+        self._quiet_until_s = -math.inf
+
+    def warn(self, error: TallystickError, now_s: float) -> None:
+        """Log a failure, unless another was logged in the last `WARN_AFTER_S`."""
+        if now_s >= self._quiet_until_s:
+            self._quiet_until_s = now_s + WARN_AFTER_S
+            log.warning("a watch has had no answer for %g s, and keeps trying: %s", WARN_AFTER_S, error)
+
+
 class Retry:
     """The attempts of one call."""
 
-    def __init__(self, deadline_s: float, rng: Random, key: str = "") -> None:
+    def __init__(self, deadline_s: float, rng: Random, key: str = "", outages: OutageLog | None = None) -> None:
+        self._outages = outages
         self.deadline_s = deadline_s
         self._rng = rng
         self._key = key
@@ -140,7 +154,7 @@ class Retry:
             self._warn_at_s = now_s + WARN_AFTER_S
         elif now_s >= self._warn_at_s:
             self._warn_at_s = math.inf
-            log.warning("a watch has had no answer for %g s, and keeps trying: %s", WARN_AFTER_S, error)
+            (self._outages or OutageLog()).warn(error, now_s)
 
     def final(self, error: TallystickError) -> TallystickError:
         """Return the error for the caller after the last attempt: `Undecided` if any attempt may have been applied."""

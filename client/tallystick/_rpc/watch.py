@@ -96,7 +96,7 @@ async def follow(
     async def pause(failure: Failure) -> None:
         nonlocal retry
         calls.failed(endpoint, failure)
-        retry = retry or Retry(math.inf, calls.runtime.rng)
+        retry = retry or Retry(math.inf, calls.runtime.rng, outages=calls.outages)
         await asyncio.sleep(retry.after(failure, calls.runtime.clock()))
 
     while True:

@@ -230,6 +230,10 @@ class Counts:
         self._taken_above: set[tuple[str, int]] = set()
         self._candidates: dict[tuple[object, ...], Iterator[int]] = {}
 
+    def lowest_free(self, digest: str) -> int:
+        """Return the count that `next` would take."""
+        return self._lowest_free.get(digest, 1)
+
     def next(self, digest: str) -> int:
         """Take the lowest count that is free: 1, 2, ..."""
         return self._take(digest, self._lowest_free.get(digest, 1))

@@ -13,11 +13,14 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped, without_shape
 from tallystick.errors import Invalid, Reason, Refused
+from tallystick.runs.identity import call_digest
 from tallystick.runs.large_results import looks_like_reference
-from tallystick.runs.scope import CURRENT
+from tallystick.runs.notes import FAILURE
+from tallystick.runs.scope import CURRENT, Scope
 from tallystick.v1.workflow_pb2 import RUN_STATUS_DONE, RunInfo, RunName
 from tallystick.workflows.code import retrieve
 from tallystick.workflows.control import RUN_CALLS
@@ -35,7 +38,7 @@ async def results(runs: Sequence[RunHandle[Any]], *, return_exceptions: bool) ->
     """Return the results of runs in their order. See `Agent.results`."""
     if not all(isinstance(run, RunHandle) for run in runs):
         raise Invalid("agent.results takes the runs that `start` has returned", metadata={"field": "children"})
-    if CURRENT.get() is None:
+    if (scope := CURRENT.get()) is None:
         tasks = [asyncio.ensure_future(run.result()) for run in runs]
         try:
             return await asyncio.gather(*tasks, return_exceptions=return_exceptions)
@@ -53,7 +56,7 @@ async def results(runs: Sequence[RunHandle[Any]], *, return_exceptions: bool) ->
             stack.enter_context(execution.children.awaiting(run.agent, run.id))
         while left := {at: (run.agent, run.id) for at, run in enumerate(runs) if at not in outcomes}:
             identity: JSON = [[[at, *name] for at, name in left.items()], return_exceptions]
-            look = partial(_ends, execution, left, not return_exceptions)
+            look = partial(_ends, execution, scope, left, not return_exceptions)
             came = partial(_over_unix_ms, execution.store, list(left.values()), not return_exceptions)
             ends: Any = await execution.waits.recorded("agent.results", identity, None, look, came)
             shapes = ends.shape if isinstance(ends, Shaped) else {}
@@ -74,11 +77,15 @@ async def _outcome(run: RunHandle[Any], kept: Sequence[Any], returns_error: bool
         raise
 
 
-async def _ends(execution: Execution, names: dict[int, tuple[str, str]], fails_early: bool, wait: Wait) -> JSON:
+async def _ends(
+    execution: Execution, scope: Scope, names: dict[int, tuple[str, str]], fails_early: bool, wait: Wait
+) -> JSON:
     """Wait, and return the ended runs in the order of their ends, each as `[index]` or as `[index, result]`."""
     store, own = execution.store, RunName(agent=execution.agent[1], id=execution.id)
     while True:
         found = [run or RunInfo() async for run in store.get_many(list(names.values()))]
+        # An error that earlier code has handled must come again. `result` has it, as it has that of a missing run.
+        found = [RunInfo() if run.retries and _has_unseen_error(scope, store, run) else run for run in found]
         unended = {run.number: run for run in found if run.number and not STATUSES[run.status].has_ended}
         ended = {at: run for at, run in zip(names, found, strict=True) if run.number not in unended}
         # Only children are kept for as long as their parent is open, so the end of another run is stored at once.
@@ -89,6 +96,13 @@ async def _ends(execution: Execution, names: dict[int, tuple[str, str]], fails_e
         count = len(unended) if all(run.parent == own for run in unended.values()) else 1
         wait = replace(wait, runs=tuple(unended), ends=count, wakes_on_failure=fails_early)
         await execution.waits.waiting(wait, partial(_until_over, store, list(unended.values()), wait))
+
+
+def _has_unseen_error(scope: Scope, store: WorkflowStore, run: RunInfo) -> bool:
+    """Return whether the next call of a run's `result` would raise an error that an earlier execution has stored."""
+    digest = call_digest("run.result", scope.inside, [store.namespace, run.agent, run.id])
+    key = digest_of([digest, scope.counts.lowest_free(digest), 1])  # This is the `Call.key` that it would get.
+    return scope.run.replay.notes.get(FAILURE, key) is not None
 
 
 async def _over_unix_ms(store: WorkflowStore, names: list[tuple[str, str]], fails_early: bool) -> int:

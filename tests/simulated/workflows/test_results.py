@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 import tallystick
+from tallystick.testing import SimCluster
 from tests.simulated.workflows.harness import happened, has_status, simulated
 
 pytestmark = pytest.mark.slow
@@ -137,3 +138,45 @@ async def test_stored_times_decide_a_race_that_no_worker_has_seen(cluster, clien
         await cluster.sleep(13)
     async with client.worker(with_deadline):
         assert await run.result() == winner
+
+
+@tallystick.workflow
+async def changing(agent, earlier):
+    children = await started(agent, [(0, "bad"), (0, 1)])
+    if "repaired" in happened:
+        outcomes = await agent.results(children, return_exceptions=True)
+    elif earlier == "gather":
+        outcomes = await asyncio.gather(*(each.result() for each in children), return_exceptions=True)
+    else:
+        outcomes = await agent.results(children[::-1], return_exceptions=True)
+    await agent.receive()
+    return [type(each).__name__ for each in outcomes] + await agent.results(children)
+
+
+@pytest.mark.parametrize("earlier", ["gather", "another order"])
+@simulated()
+async def test_new_code_gets_a_handled_error_again_although_the_child_was_retried(cluster, client, earlier):
+    async with client.worker(changing, child):
+        run = await client.agent("lead").start(changing, earlier)
+        await has_status(run, "waiting")
+        happened.append("repaired")
+        await client.agent("child/0").get_run("r").retry()
+        await client.agent("lead").send("go")
+        assert await run.result() == ["ValueError", "int", "bad", 1]
+
+
+def test_many_waits_log_an_outage_once(caplog):
+    async def scenario(cluster):
+        async with cluster.connect() as client:
+            run = await client.agent("child").start(child, 0, 1)
+            waiting = asyncio.create_task(client.agent("lead").results([run] * 10))
+            await cluster.sleep(1)
+            cluster.kill("a")
+            await cluster.sleep(17)
+            await cluster.start("a")
+            async with client.worker(child):
+                assert await waiting == [1] * 10
+
+    with SimCluster(1, seed=2) as cluster:
+        cluster.run(scenario)
+    assert caplog.text.count("has had no answer") == 1
