@@ -180,3 +180,15 @@ def test_many_waits_log_an_outage_once(caplog):
     with SimCluster(1, seed=2) as cluster:
         cluster.run(scenario)
     assert caplog.text.count("has had no answer") == 1
+
+
+@simulated()
+async def test_a_late_worker_raises_the_earliest_error(cluster, client):
+    async with client.worker(child):
+        async with client.worker(lead):
+            run = await client.agent("lead").start(lead, [(6, "bad"), (5, "bad")])
+            await has_status(run, "waiting")
+        await cluster.sleep(5)
+    async with client.worker(lead):
+        with pytest.raises(ValueError, match="after 5"):
+            await run.result()
