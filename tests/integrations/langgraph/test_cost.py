@@ -47,6 +47,7 @@ def test_questions_begin_and_end_without_a_command_of_their_own(saver, requests)
     assert len(requests) == 4  # the read, the answer, the node's writes, the checkpoint
 
 
+@pytest.mark.long
 def test_a_tenth_of_the_bytes_of_sqlite_after_200_turns(saver, blocking_client):
     with closing(sqlite3.connect(":memory:", check_same_thread=False)) as database:
         for graph in (chat(saver), chat(SqliteSaver(database))):

@@ -8,6 +8,8 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from tallystick.integrations.langgraph import TallystickSaver
 from tests.bench.savers import subjects
 from tests.integrations.langgraph.graphs import thread
@@ -89,6 +91,7 @@ def test_one_changed_line_survives_the_death_of_the_program_and_of_each_node(
     assert sorted(lines[:-1]) == ["a", "b", "pay", "ship"]
 
 
+@pytest.mark.long
 def test_one_changed_line_with_a_folder(tmp_path):
     folder = tmp_path / "agents"
     program, (_, node) = with_saver(tmp_path, repr(str(folder))), subjects.on_folder(folder)
