@@ -217,7 +217,7 @@ snapshot: Final = _fields(
     tail=decided_mutation,
     age_ms="header.age_ms",
     given_version="state_version",
-    omit=("state_digest",),
+    omit=("state_digest", "can_expect_hash"),
 )
 
 

@@ -20,7 +20,7 @@ NODES = [node for each in (logs._is_plain, logs._store_plain) for node in ast.wa
 FIELDS = {"command": {field.name for field in dataclasses.fields(Append)}, "mutation": set(Mutation._fields)}
 
 USED_BEFORE = {
-    "command": {"target", "idempotency", "expected_seq", "epoch", "schemas", "head"},
+    "command": {"target", "idempotency", "expected_seq", "expected_hash", "for_run", "epoch", "schemas", "head"},
     "mutation": {"operations", "pieces", "schema_version"},
 }
 """The fields that have had their whole effect before `append` chooses an ending."""

@@ -28,7 +28,7 @@ def test_other_white_space_is_no_shape(space):
 
 def test_a_model_that_has_gained_a_required_field_does_not_fit():
     with pytest.raises(ValueError, match="lacks the field 'value'"):
-        types_of(Price).validate("return", Shaped({}, {"model": "Price", "as_is": True}))
+        types_of(Price).validate("return", Shaped({}, {"class": "Price", "has_classes": True, "as_is": True}))
 
 
 def test_an_error_keeps_only_harmless_headers():
