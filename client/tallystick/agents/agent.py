@@ -1150,7 +1150,11 @@ class Agent:
             Invalid: The answer fits the schema, but a validator of `as_type` refuses it (`SCHEMA_VIOLATION`).
         """
         schema = as_type if response_schema is None else response_schema
-        return reader("an answer", as_type)(await self._runs.ask(question, key_text(id), schema, timeout_s))
+        fill = None
+        if as_type is not None and (scope := CURRENT.get()) is not None:
+            asked: JSON = [self.name, decode(encode_object(question)), key_text(id), scope.caller().made_for]
+            fill = partial(scope.first_defaults, asked)
+        return reader("an answer", as_type)(await self._runs.ask(question, key_text(id), schema, timeout_s), fill)
 
     def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
         """Return a pool of threads whose tasks belong to the run, and to the step, that submitted them.

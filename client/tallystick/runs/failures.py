@@ -10,6 +10,7 @@ The same holds for an attempt at a step that calls steps.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -85,6 +86,8 @@ class Failures:
 
     def forgotten_by(self, error: BaseException) -> list[Failure]:
         """Return the failures to forget if this error ends the execution."""
+        if is_own_cancel(error) and not self._matching(error):  # A task has replaced the error of its step.
+            error = next((each.error for each in reversed(self._raised) if is_own_cancel(each.error)), error)
         if not self._raised or self.was_interrupted or (_is_kill(error) and not self._matching(error)):
             return []
         if isinstance(error, TallystickError):
@@ -128,6 +131,11 @@ class Failures:
             # A question in an `except` block only waits, so the failure that led to it still holds.
             if not any(failure.is_waiting for failure in self._matching(each)):
                 left += [each.__cause__, each.__context__]
+
+
+def is_own_cancel(error: BaseException) -> bool:
+    """Return whether an error is a `CancelledError`, although nobody has cancelled the current task."""
+    return isinstance(error, asyncio.CancelledError) and not ((task := asyncio.current_task()) and task.cancelling())
 
 
 def _is_kill(error: BaseException) -> bool:

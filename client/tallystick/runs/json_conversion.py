@@ -30,7 +30,7 @@ from tallystick._model.shaped import Shape, Shaped, with_shape, without_shape
 from tallystick._util.signatures import annotation, field_annotations
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.losses import SCALARS, Loss, first_loss, first_lost_key
-from tallystick.runs.shapes import Shapes, lost_objects
+from tallystick.runs.shapes import Shapes, lost_objects, marked_like
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -90,18 +90,28 @@ class Types:
         if name not in self._warned:
             self._log(name, self.loss(name, value, stored, must_fit=must_fit), remedy)
 
-    def log_if_unstable(self, name: str, value: object, stored: JSON | Shaped) -> None:
-        """Log once if `stored`, from which `value` was made, gives another value when a replay converts it again."""
-        if name in self._warned or self.is_json(name) or not isinstance(without_shape(stored), dict | list):
-            return
+    def stable(self, name: str, value: object, stored: JSON, fill: Callable[..., Any] | None) -> object:
+        """Return a value that was made from `stored` as each replay gets it, or log once that a replay gets another.
+
+        `fill` is `Scope.first_defaults` for this value. Outside a run it is None.
+        """
+        if fill is None or self.is_json(name) or not isinstance(without_shape(stored), dict | list):
+            return value
         with suppress(ValueError, Invalid):
-            if to_json(value) != to_json(self.validate(name, stored)):
+            filled, is_same = fill(value, stored)
+            with suppress(ValueError):  # A default need not be valid input.
+                if not is_same:
+                    value = marked_like(self.validate(name, filled), value)
+                if to_json(value) == to_json(self.validate(name, filled)):
+                    return value
+            if name not in self._warned and to_json(value) != to_json(self.validate(name, stored)):
                 self._warned.add(name)
                 logger.warning(
                     "%s gets another value in each replay, so the steps that take it are repeated. Its type makes up "
-                    "a field, as a default_factory does for an id or a time. Send that field, or fill it in a step",
+                    "a field that the run cannot keep, as a validator may. Send that field, or fill it in a step",
                     name if self._function is reader else f"{self._shown}: its {_place(name)}",
                 )
+        return value
 
     def log_gained_nulls(self, name: str, value: object, stored: JSON) -> None:
         """Log once if a model inside of a value is stored with `null` for fields that it had left unset."""
@@ -226,11 +236,11 @@ def sent_shape(value: object) -> Shape:
 
 
 @functools.lru_cache(maxsize=200)
-def reader(what: str, as_type: object) -> Callable[[JSON], Any]:
+def reader(what: str, as_type: object) -> Callable[..., Any]:
     """Return a function that gives "a message" or "an answer" its type. For the type None, it returns JSON."""
     types = Types(reader, **{what: Any if as_type is None else as_type})
 
-    def read(stored: JSON) -> object:
+    def read(stored: JSON, fill: Callable[..., Any] | None = None) -> object:
         try:
             value = types.validate(what, stored, checks_json=True)
         except ValueError as error:
@@ -239,8 +249,7 @@ def reader(what: str, as_type: object) -> Callable[[JSON], Any]:
                 "continue without it, or pass a type that it fits",
                 reason=Reason.SCHEMA_VIOLATION,
             ) from None
-        types.log_if_unstable(what, value, stored)
-        return value
+        return types.stable(what, value, stored, fill)
 
     return read
 

@@ -29,6 +29,7 @@ UNSEEN: Final = "unseen"
 UPCAST: Final = "upcast"
 DELAY: Final = "delay"
 BEGUN: Final = "begun"
+DEFAULTS: Final = "defaults"
 _FORGOTTEN: Final = "forgotten"
 _KINDS: Final = {
     NOTE + kind: kind
@@ -47,6 +48,7 @@ _KINDS: Final = {
         HELD,
         DELAY,
         BEGUN,
+        DEFAULTS,
         _FORGOTTEN,
     )
 }

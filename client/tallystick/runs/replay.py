@@ -38,6 +38,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.contestants import Contestant, MadeCall, contestants_in, record_effect
 from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
+from tallystick.runs.failures import is_own_cancel
 from tallystick.runs.former_calls import find_former
 from tallystick.runs.identity import ASK, ONCE, call_name, call_parts, classes_in, stored_label
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
@@ -82,6 +83,7 @@ class Call:
         contestants: those of `Agent.first` that it is made in.
         began: its mark in the order of its scope.
         has_paused: its last attempt is known to have failed, and the pause after that is over.
+        has_raised_cancel: in a plain run, its function has raised `CancelledError` though nobody cancelled it.
         to_forget: the notes of the inner calls whose failure ended its last attempt. They hold until the next attempt
             begins or its own failure is stored, so that a kill before that doesn't give it another attempt.
     """
@@ -109,6 +111,7 @@ class Call:
     contestants: tuple[Contestant, ...] = ()
     began: int = 0
     has_paused: bool = False
+    has_raised_cancel: bool = False
     attempts: int = 0
     to_forget: list[Note] = field(default_factory=list)
 
@@ -277,7 +280,9 @@ class Replay:
                 await scope.order.wait(call.outcome_seq or (call.found.ended_seq if call.found else 0))
             await _before_outcome(call)
             if call.failure is not None:
-                raise self._raised(call, rebuilt_error(call.failure.value["error"]), call.failure)  # noqa: TRY301
+                value = call.failure.value
+                failure = asyncio.CancelledError() if value.get("is_cancel") else rebuilt_error(value["error"])
+                raise self._raised(call, failure, call.failure)  # noqa: TRY301
         except BaseException as error:
             self._call_ends(call, error)
             raise
@@ -291,11 +296,11 @@ class Replay:
                 await self.control.call_was_made(call, error)
             if scope.failures.has_ended or scope.run.has_ended:
                 return  # The code has left this call behind.
-            if isinstance(error, Exception):
+            if isinstance(error, Exception) or (error is not None and call.has_raised_cancel):
                 await self._store_failure(call, error)
             if call.caller.is_thread:
                 return
-            if isinstance(error, Exception | None):
+            if isinstance(error, Exception | None) or call.has_raised_cancel:
                 await scope.order.after_kept(call.began)
                 await _before_outcome(call)
             elif isinstance(error, asyncio.CancelledError) and not call.has_lost:
@@ -465,6 +470,10 @@ class Replay:
         except Exception as error:
             call.to_forget = self.to_try_again(inner, error)
             raise
+        except asyncio.CancelledError as error:
+            if not (self.control or call.has_lost) and is_own_cancel(error):
+                call.has_raised_cancel, call.to_forget = True, self.to_try_again(inner, error)
+            raise
         self.warn_if_past_cancel(inner)
         return result
 
@@ -513,8 +522,11 @@ class Replay:
 
     # Failures and cancels
 
-    async def _store_failure(self, call: Call, error: Exception) -> None:
-        value: dict[str, JSON] = {"step": call.label, "error": stored_error(error)}
+    async def _store_failure(self, call: Call, error: BaseException) -> None:
+        shown = error if isinstance(error, Exception) else RuntimeError("the step raised CancelledError")
+        value: dict[str, JSON] = {"step": call.label, "error": stored_error(shown)}
+        if shown is not error:
+            value["is_cancel"] = True
         if names := self.notes.drop(call.to_forget):
             value["names"] = list(names)
         self._raised(call, error, self.add_note(FAILURE, call, **value))
@@ -523,7 +535,7 @@ class Replay:
             with suppress(TallystickError):  # The note stays unwritten, and no call begins before it is stored.
                 await self.notes.write()
 
-    def _raised(self, call: Call, error: Exception, failure: Note) -> Exception:
+    def _raised(self, call: Call, error: BaseException, failure: Note) -> BaseException:
         """Record that the code gets the failure of a call, and return its error."""
         scope, wait = call.caller.scope, self.notes.get(WAIT, call.key)
         is_waiting = call.is_question and isinstance(error, TimeoutError)

@@ -10,17 +10,22 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
+from copy import deepcopy
 from dataclasses import dataclass
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tallystick._inspection.stacks import call_site
 from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick._model.shaped import without_shape
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs import pitfalls
 from tallystick.runs.current import CURRENT as CURRENT
 from tallystick.runs.equal_calls import ITEM_CHARS, Counts, Wanted
 from tallystick.runs.failures import Failures
+from tallystick.runs.notes import DEFAULTS
+from tallystick.runs.shapes import made_defaults
 
 if TYPE_CHECKING:
     from tallystick.runs.run import Run
@@ -112,6 +117,24 @@ class Scope:
         scope, answers = _LAST_DONE.get() or (None, ())
         around = takewhile(lambda each: each.label != label, answers if scope is self else ())
         _LAST_DONE.set((self, (*around, _DoneAnswer(label, digest_of(step), is_done))[-_DONE_ANSWERS:]))
+
+    def first_defaults(self, what: JSON, value: object, stored: Any, *, counts: bool = True) -> tuple[Any, bool]:
+        """Return the JSON of `value` with the defaults that the first execution made, and whether `value` has those.
+
+        `what` says which argument, message or answer it is. With `counts`, each use of it stands for another one.
+        """
+        if not any(made_defaults(value, without_shape(stored))):
+            return stored, True
+        notes, filled = self.run.replay.notes, deepcopy(stored)
+        digest = digest_of([DEFAULTS, self.inside, what])
+        note = notes.get(DEFAULTS, note_key := digest_of([digest, self.counts.next(digest) if counts else 0]))
+        first, is_same = dict(note.value["fields"]) if note else {}, True
+        for path, owner, key, made in made_defaults(value, without_shape(filled)):
+            owner[key] = deepcopy(first.setdefault(path, made))
+            is_same &= first[path] == made
+        if note is None or first != note.value["fields"]:  # The type may have gained a field.
+            notes.add(DEFAULTS, note_key, {"fields": first, "names": notes.drop([note] if note else [])})
+        return filled, is_same
 
     def caller(self, *, is_thread: bool | None = None) -> Caller:
         """Describe the code that is making a call. It must be called in that code's context."""

@@ -29,10 +29,11 @@ from datetime import datetime
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from tallystick._model.conversion import is_model, parts_of, sorted_keys, stored_fields, to_json
+from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, stored_fields, to_json
 from tallystick._model.json import JSON, MAX_DEPTH, decode, dumps
 from tallystick._model.shaped import Shape
 from tallystick._util.signatures import field_annotations
+from tallystick.errors import Invalid
 from tallystick.runs.losses import SCALARS, Loss, first_loss
 
 Convert = Callable[[Any, JSON], object]
@@ -198,6 +199,32 @@ def lost_objects(restored: object, shape: Shape) -> Iterator[Loss]:
         yield Loss(given, name)
     for _, part, inner in _with_shapes(restored, shape):
         yield from lost_objects(part, inner)
+
+
+def made_defaults(value: Any, stored: Any, path: str = "") -> Iterator[tuple[str, dict[str, JSON], str, JSON]]:
+    """Yield each default that a factory has made: its path, the object in `stored` that lacks it, its key, its JSON."""
+    parts = parts_of(value) if isinstance(stored, dict | list) else {}
+    if is_model(value) and parts.keys() == {"root"} and "root" not in stored:
+        yield from made_defaults(value.root, stored, path)
+    elif isinstance(stored, list) or (parts and isinstance(value, Mapping)):
+        for at, (part, item) in enumerate(zip(parts.values(), parts_of(stored).values(), strict=False)):
+            yield from made_defaults(part, item, f"{path}/{at}")
+    elif parts and (is_model(value) or dataclasses.is_dataclass(value)):
+        fields = type(value).model_fields if is_model(value) else {at.name: at for at in dataclasses.fields(value)}
+        for name in filter(fields.__contains__, parts):
+            part, factory = parts[name], fields[name].default_factory
+            key = alias if isinstance(alias := getattr(fields[name], "validation_alias", None), str) else name
+            if key in stored or name in getattr(value, "model_fields_set", ()):
+                yield from made_defaults(part, stored.get(key, stored.get(name)), f"{path}/{name}")
+            elif callable(factory) and (factory is not type(part) or any(made_defaults(part, {}))):  # not `list`
+                with suppress(Invalid):
+                    check_no_masked_secret(part, made := to_json(part))
+                    yield f"{path}/{name}", stored, key, made
+
+
+def marked_like(value: object, other: object) -> object:
+    """Give a value the unset fields and the time zones of another one."""
+    return _marked(value, _describe(other, []))
 
 
 def _has_same_classes(restored: object, shape: Shape) -> bool:

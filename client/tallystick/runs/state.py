@@ -19,6 +19,7 @@ from tallystick.errors import Invalid, Reason
 from tallystick.history.diff import canonical, diff, same
 from tallystick.history.diff_operations import MUTATION_OPERATIONS, cost_bytes, operations
 from tallystick.runs.json_conversion import Types
+from tallystick.runs.shapes import made_defaults
 from tallystick.runs.step_function import STATE as STATE
 from tallystick.schemas.pydantic_models import Model
 from tallystick.schemas.unknown_fields import keep_unknown_fields, keep_unread_fields
@@ -78,7 +79,7 @@ class StepState:
 
     def _typed_json(self, guard: Guard | None) -> JSON:
         after = to_json(self.value)
-        if same(self._before, after):
+        if same(self._before, after) and (after == self._stored or not any(made_defaults(self.value, self._stored))):
             return self._stored
         self._types.log_loss(STATE, self.value, after, _REMEDY, must_fit=True)
         self._types.log_gained_nulls(STATE, self.value, after)

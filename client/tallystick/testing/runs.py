@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from random import Random
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast, overload
 
@@ -185,7 +186,8 @@ class TestAgent:
         """Return the answer that was given to `run`."""
         scope = CURRENT.get() or self._scope
         value, schema = decode(encode_object(question)), as_type if response_schema is None else response_schema
-        return reader("an answer", as_type)(await scope.run.ask(scope, value, schema_of(schema), timeout_s, id))
+        fill = partial(scope.first_defaults, [value, id, scope.caller().made_for])
+        return reader("an answer", as_type)(await scope.run.ask(scope, value, schema_of(schema), timeout_s, id), fill)
 
     def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
         """Return a pool of threads whose tasks belong to the code that submitted them."""

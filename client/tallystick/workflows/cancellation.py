@@ -19,7 +19,8 @@ from contextlib import suppress
 from typing import Final
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.notes import CANCELLED, Note
+from tallystick.runs.identity import CHILD
+from tallystick.runs.notes import CANCELLED, DIVERGED, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
@@ -151,9 +152,12 @@ class Cancellation:
             await self._scope.order.wait(own.seq)
             raise self._raised_by(call, asyncio.CancelledError(), own)
         if not call.has_outcome or self.came_before(call):
+            may_have_cleanup = self.is_wanted and await self._was_interrupted_inside(call)
             try:
                 await self.hold(call)
             except (asyncio.CancelledError, Cancelled):
+                if may_have_cleanup and self.is_delivered:
+                    self._warn_of_skipped_cleanup(call)
                 if not (call.has_outcome and self._has_continued(call)):
                     raise
         if not call.has_outcome:
@@ -162,6 +166,25 @@ class Cancellation:
                 await self.wait_for_threads(is_cleanup=True)
             if call.caller.is_thread:
                 self._at_work[call] = not self.is_delivered
+
+    async def _was_interrupted_inside(self, call: Call) -> bool:
+        """Return whether an earlier execution may have ended in this call, after making other calls inside it."""
+        replay = self._scope.run.replay
+        if call.has_outcome or call.attempts or self._note(_ENDED, call.key):
+            return False
+        if (outer := replay.stored.by_name.get(call.name)) is None and call.name.startswith(replay.run_name):
+            return self._is_replaying and call.label.startswith(CHILD)  # The run doesn't store that a child begins.
+        later = [name for name, each in replay.stored.by_name.items() if each.seq > (outer.seq if outer else 0)]
+        return bool(later and await replay.stored.inside(call.name, later))
+
+    def _warn_of_skipped_cleanup(self, call: Call) -> None:
+        """Making the call again would repeat the effects of its own code after the cancel."""
+        warning = (
+            f"run {self._stored.id} was cancelled while no worker was executing its call of {call.label}, so cleanup "
+            "steps inside that call may not have run. Check what it has left, and move its cleanup into the workflow"
+        )
+        logger.warning("%s", warning)
+        self._scope.run.replay.notes.add(DIVERGED, call.key, {"new": "", "warning": warning})
 
     def rests(self, call: Call) -> None:
         """Record that a call has no effect until it is admitted again."""

@@ -159,12 +159,14 @@ class _DryExecution(Execution):
         agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
         self.run.given_agent = agent
         try:
-            function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict)
+            self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict)
         except (TypeError, Invalid) as error:
             return replace(result, problem=f"its arguments don't fit ({error})")
         if not run.has_run_before:
             return result
         await self._load()
+        fill = self._scope.first_defaults
+        function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict, fill=fill)
         with self._scope.entered():
             code = self._code.start(function)
         try:

@@ -73,16 +73,19 @@ class Workflow(Generic[ResultT]):
             return str(error)
         return ""
 
-    def with_arguments(self, agent: object, stored: JSON, *, is_strict: bool = False) -> Callable[[], Any]:
+    def with_arguments(
+        self, agent: object, stored: JSON, *, is_strict: bool = False, fill: Callable[..., Any] | None = None
+    ) -> Callable[[], Any]:
         """Return the call of the function with stored arguments, which get the types of their annotations.
 
         Raises:
             Invalid: an argument doesn't fit its annotation, and `is_strict` is set.
         """
-        bound = self._mapped(agent, *read_arguments(stored), functools.partial(self._argument, is_strict=is_strict))
+        convert = functools.partial(self._argument, is_strict=is_strict, fill=fill)
+        bound = self._mapped(agent, *read_arguments(stored), convert)
         return functools.partial(self.function, *bound.args, **bound.kwargs)
 
-    def _argument(self, name: str, stored: Any, *, is_strict: bool) -> object:
+    def _argument(self, name: str, stored: Any, *, is_strict: bool, fill: Callable[..., Any] | None) -> object:
         given = stored.value if isinstance(stored, Input) else stored
         try:
             if isinstance(stored, Input):
@@ -94,8 +97,7 @@ class Workflow(Generic[ResultT]):
                 return self.types.unfit(name, given, error)
             detail = self.types.unfit_fields(name, error)
         else:
-            self.types.log_if_unstable(name, value, given)
-            return value
+            return self.types.stable(name, value, given, functools.partial(fill, name) if fill else None)
         raise Invalid(
             f"workflow {self.name}: the argument {name!r} does not fit its annotation{detail}. "
             "Start a run with another value",

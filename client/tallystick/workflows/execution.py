@@ -30,6 +30,7 @@ from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking
 from tallystick.runs.identity import NOTE, ONCE
 from tallystick.runs.log import AgentLog, EarlierStep
+from tallystick.runs.notes import DIVERGED
 from tallystick.runs.pitfalls import cleaned_up_while_waiting
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import Question
@@ -357,7 +358,8 @@ class Execution:
         await self.suspension.check_not_over()
         agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
         self.run.given_agent, self.run.effect_seed = agent, self._stored.token
-        function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict)
+        fill = scope.first_defaults
+        function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict, fill=fill)
         if self._blocking is None:
             hook(self.run.loop)
         with scope.entered():
@@ -405,6 +407,8 @@ class Execution:
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
         self.run.has_ended = True
         await self.cancellation.wait_for_threads()  # The agent's next run must not overtake them.
+        if self.cancellation.is_delivered and self._replay.notes.of_kind(DIVERGED):  # They have the run's warnings.
+            await self._replay.notes.write()
         await self._output.flush()
         await self._calls.background.settle(self.agent[1])  # A cancelled step ends under the lease.
         await self.suspension.check_not_over()

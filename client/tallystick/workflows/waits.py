@@ -144,7 +144,7 @@ class Waits:
         else:  # The duration is no part of its identity, so code may compute it from the clock or draw it at random.
             await self.recorded(SLEEP, key, milliseconds("until", until) / 1000, self.waiting)
 
-    async def receive(self, timeout_s: float | None, read: Callable[[JSON], Any]) -> JSON:
+    async def receive(self, timeout_s: float | None, read: Callable[..., Any]) -> JSON:
         """Take the next message, or return None after the timeout. See `Agent.receive`."""
         if timeout_s is not None:
             timeout_s = milliseconds("timeout_s", timeout_s) / 1000
@@ -175,7 +175,7 @@ class Waits:
             notes.withdraw([note])
         if message is not None:
             record_received(scope, Received(put_back))
-            message = read(message)
+            message = read(message, partial(scope.first_defaults, name, counts=False))
         return message
 
     async def answer(self, call: Call, question: Question, timeout_s: float | None) -> JSON:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from contextlib import suppress
+from dataclasses import dataclass, field
 
 import anyio
 import pytest
@@ -80,21 +81,100 @@ class Order(BaseModel):
     number: int = Field(default_factory=itertools.count().__next__, ge=0)
 
 
+@dataclass
+class Cart:
+    orders: list[Order]
+    number: int = field(default_factory=itertools.count().__next__)
+
+
 @tallystick.workflow
-async def ordering(agent, order: Order):
-    await agent.receive(as_type=Order)
+async def ordering(agent, cart: Cart):
+    orders = [*cart.orders, await agent.receive(as_type=Order), await agent.receive(as_type=Order)]
+    orders += [await agent.ask("Which?", as_type=Order) for _ in range(2)]
+    await note([cart.number, *(each.number for each in orders)])
+    await agent.sleep(60)
+    return [each.model_dump(exclude_unset=True) for each in orders]
 
 
-def test_a_field_that_each_replay_makes_up_gets_a_warning(caplog):
-    async def scenario(cluster):
-        async with cluster.connect() as client:
-            for order, warnings in ((Order(), 0), ({"number": 7}, 0), ({}, 2)):
-                await client.agent("a").send(order)
-                await client.agent("a").run(ordering, order)
-                assert caplog.text.count("another value in each replay") == warnings
+@pytest.mark.slow
+@simulated()
+async def test_a_replay_gets_the_defaults_of_the_first_execution(cluster, client):
+    async with client.worker(ordering):
+        run = await client.agent("a").start(ordering, {"orders": [{}, {"number": 7000}]})
+        for _ in range(2):
+            await client.agent("a").send({})
+        for _ in range(2):
+            await asyncio.sleep(10)
+            (question,) = [each async for each in client.questions()]
+            await client.answer(question.id, {})
+        await asyncio.sleep(10)
+        assert [each.is_unchanged for each in await client.check_runs(ordering)] == [True]
+        assert await run.result() == [{}, {"number": 7000}, {}, {}, {}, {}]
+    (numbers,) = happened
+    assert len(set(numbers[1:])) == 6
 
-    with testing.SimCluster(nodes=1, seed=2) as cluster:
-        cluster.run(scenario)
+
+def test_a_field_that_the_run_cannot_keep_gets_a_warning(caplog):
+    class Renumbered(Order):
+        def model_post_init(self, _context):
+            self.number = Order().number
+
+    testing.run(lambda agent: agent.ask("Which?", as_type=Renumbered), answers=[{}])
+    assert "another value in each replay" in caplog.text
+
+
+def test_steps_that_only_read_the_state_get_the_same_defaults():
+    seen = []
+
+    @tallystick.step()
+    def look(state: Cart):
+        seen.append(state)
+
+    testing.run(lambda agent: [look(), look()], state={"orders": [{}]})
+    assert seen[0] == seen[1]
+
+
+@simulated()
+async def test_a_plain_run_remembers_the_cancel_of_a_step_unless_it_ends_the_run(cluster, client):
+    async def catching(agent):
+        with suppress(asyncio.CancelledError):
+            await close_stream()
+        await refuse()
+
+    async def failing(agent):
+        await asyncio.gather(close_stream())
+
+    for function, error, calls in ((catching, KeyError, 1), (failing, asyncio.CancelledError, 2)):
+        happened.clear()
+        for _ in range(2):
+            with pytest.raises(error):
+                await client.agent("a").run(function)
+        assert happened == ["closed"] * calls
+
+
+@tallystick.step
+async def book():
+    await note("booked")
+    await slow()
+
+
+@tallystick.workflow
+async def travelling(agent, is_nested):
+    await (book() if is_nested else slow())
+
+
+@pytest.mark.slow
+@simulated()
+async def test_a_cancel_that_cannot_enter_an_interrupted_step_leaves_a_warning(cluster, client):
+    for is_nested in (False, True):
+        async with client.worker(travelling, grace_s=0):
+            run = await client.agent("a").start(travelling, is_nested)
+            await asyncio.sleep(1)
+        await run.cancel()
+        async with client.worker(travelling):
+            with pytest.raises(RunCancelled):
+                await run.result()
+        assert ["book, so cleanup" in each for each in (await run.info()).warnings] == [True] * is_nested
 
 
 def test_the_step_that_makes_a_state_unreadable_is_named(caplog):
