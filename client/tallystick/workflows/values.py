@@ -81,7 +81,7 @@ class RunInfo:
         arguments: `{"args": [...], "kwargs": {...}}`. `Client.runs` leaves out the arguments and the result.
         result: the result of a run that is done.
         error: the class and message of the error of a run that has failed.
-        warnings: say where a replay has repeated an effect with other arguments. `Client.runs` leaves them out.
+        warnings: say where a replay has repeated an effect or skipped a cleanup. `Client.runs` leaves them out.
     """
 
     agent: str

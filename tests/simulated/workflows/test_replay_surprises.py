@@ -119,7 +119,7 @@ def test_a_field_that_the_run_cannot_keep_gets_a_warning(caplog):
         def model_post_init(self, _context):
             self.number = Order().number
 
-    testing.run(lambda agent: agent.ask("Which?", as_type=Renumbered), answers=[{}])
+    testing.run(lambda agent: agent.ask("Which?", as_type=Renumbered), answers={"Which?": {}})
     assert "another value in each replay" in caplog.text
 
 
