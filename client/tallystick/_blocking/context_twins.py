@@ -534,9 +534,9 @@ class SyncStoredContext:
         A majority has the edit then.
 
         Args:
-            idempotency_key: if one of the last 32 restores that changed the document had this key and this `at`, the
-                call changes nothing and returns True. Otherwise every node must answer, since any of them may be the
-                only one that has such a restore.
+            idempotency_key: if one of the last 32 restores had this key and this `at`, the call changes nothing and
+                returns whether that one did. Otherwise every node must answer, since any of them may be the only one
+                that has such a restore. The key is stored by an edit, even if the content stays the same.
 
         Raises:
             NotFound: that state is not stored.

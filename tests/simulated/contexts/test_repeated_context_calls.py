@@ -54,6 +54,25 @@ def test_a_repeated_restore_keeps_later_edits_and_restores(own_key: str | None) 
     run(scenario)
 
 
+def test_a_repeated_restore_that_changed_nothing_keeps_later_edits() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect_via("a") as client, client.context("plan") as plan:
+            for name in "ab":
+                plan.text("notes").set(name)
+                await plan.save_version(name)
+                assert not await plan.restore(name, idempotency_key=name)
+            plan.text("notes").set("c")
+            assert await plan.restore("b")  # That version has only the first key.
+            plan.text("notes").set("later")
+            await cluster.stop("c")
+            for name in "ab":
+                assert not await plan.restore(name, idempotency_key=name)
+            assert plan.to_json() == await client.stored_context("plan").to_json() == {"notes": "later"}
+
+    with SimCluster(nodes=3, seed=1, contexts=True) as cluster:
+        cluster.run(scenario)
+
+
 def test_a_restore_that_reaches_two_nodes_at_once_is_applied_once() -> None:
     async def scenario(cluster: SimCluster) -> None:
         for source, target in itertools.permutations("abc", 2):

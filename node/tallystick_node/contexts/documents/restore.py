@@ -47,6 +47,8 @@ KEPT_REQUESTS: Final = 32
 """Number of restores of a document whose repetition is recognized."""
 _RESTORED_BEFORE: Final = "restored_before"
 """The mark that names those before the last one. Older nodes compare `RESTORED` as a whole, so it has only the last."""
+_UNCHANGED: Final = "restored_unchanged"
+"""The mark that names the last restores that had a key and found the content as they wanted it."""
 
 
 class Restorer:
@@ -79,9 +81,10 @@ class Restorer:
         edit = restore.edit
         if restore.draws_writer:
             marks = roots_of(loaded.crdt).get(RESERVED_ROOT)
-            if str(restore.writer) in _requests(marks):
+            changed = str(restore.writer) in _requests(marks)
+            if changed or str(restore.writer) in _requests(marks, (_UNCHANGED,)):
                 merged = worker_pb2.Merged(number=loaded.row.number, state_vector=loaded.crdt.state_vector())
-                return worker_pb2.Done(changed=True, merged=merged)
+                return worker_pb2.Done(changed=changed, merged=merged)
             if restore.only_looks_up:
                 return worker_pb2.Done()
             edit.writer = self._draw_writer(loaded)
@@ -93,13 +96,13 @@ class Restorer:
             wanted = content_of(restore.content)
         else:
             wanted = self._reader.at(loaded, restore.at)
-        made = self._difference(loaded, wanted, edit.writer, str(restore.writer))
+        made, changed = self._difference(loaded, wanted, restore)
         merged = self._merger.merge(
             loaded, made, UpdateSender.CLIENT, edit, restore.now_unix_ms, schema=restore.schema, may_clash=True
         )
         if merged.is_novel:
             merged.update = made
-        return worker_pb2.Done(changed=merged.is_novel, merged=merged)
+        return worker_pb2.Done(changed=changed and merged.is_novel, merged=merged)
 
     def _draw_writer(self, loaded: LoadedDocument) -> int:
         while True:
@@ -108,15 +111,15 @@ class Restorer:
             if writer not in loaded.vector:
                 return writer
 
-    def _difference(self, loaded: LoadedDocument, wanted: Crdt, writer: int, request: str) -> bytes:
+    def _difference(self, loaded: LoadedDocument, wanted: Crdt, restore: worker_pb2.Restore) -> tuple[bytes, bool]:
         check_readable(wanted)
-        copy = Crdt(writer)
+        copy = Crdt(restore.edit.writer)
         try:
             copy.apply_all((loaded.crdt.encode(),))
             check_readable(copy)
             before = copy.state_vector()
-            call_pycrdt(_restore_roots, copy, wanted, request)
-            return copy.encode(before)
+            changed = call_pycrdt(_restore_roots, copy, wanted, restore)
+            return copy.encode(before), changed
         finally:
             copy.close()
             wanted.close()
@@ -140,7 +143,8 @@ class Restorer:
         )
 
 
-def _restore_roots(copy: Crdt, wanted: Crdt, request: str) -> None:
+def _restore_roots(copy: Crdt, wanted: Crdt, restore: worker_pb2.Restore) -> bool:
+    request = str(restore.writer)
     changes: list[bytes] = []
     subscription = copy.doc.observe(lambda event: changes.append(event.update))
     try:
@@ -152,12 +156,16 @@ def _restore_roots(copy: Crdt, wanted: Crdt, request: str) -> None:
         if earlier := _requests(marks)[: KEPT_REQUESTS - 1]:
             marks[_RESTORED_BEFORE] = " ".join(earlier)
         marks[RESTORED] = request
+    elif restore.may_repeat:
+        marks = copy.doc.get(RESERVED_ROOT, type=Map)
+        marks[_UNCHANGED] = " ".join([request, *_requests(marks, (_UNCHANGED,))][:KEPT_REQUESTS])
+    return bool(changes)
 
 
-def _requests(marks: object) -> list[str]:
+def _requests(marks: object, keys: tuple[str, ...] = (RESTORED, _RESTORED_BEFORE)) -> list[str]:
     """Return the writer ids of the last restores, newest first. Any client can write the marks, so they are cut."""
     items = _items(marks)
-    texts = (text for key in (RESTORED, _RESTORED_BEFORE) if isinstance(text := items.get(key), str))
+    texts = (text for key in keys if isinstance(text := items.get(key), str))
     return re.findall(r"[0-9]{1,20}", " ".join(text[: 21 * KEPT_REQUESTS] for text in texts))
 
 

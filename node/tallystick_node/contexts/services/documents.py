@@ -369,11 +369,11 @@ class DocumentService:
         try:
             if request.may_repeat and restore.draws_writer:
                 unanswered = await self.fetch_from_members(document, caller.timeout_s / 2, request.writer)
-                restore.only_looks_up = bool(unanswered)
+                restore.may_repeat, restore.only_looks_up = True, bool(unanswered)
             done = await self._hub.restore(document, restore)
         finally:
             self.restoring.remove((record.guid, request.writer))
-        if unanswered and not done.changed:
+        if unanswered and not done.HasField("merged"):
             raise Unavailable(
                 f"an earlier restore with this idempotency key may be stored on {', '.join(unanswered)}, which did not "
                 "answer or is still at work on it: try again when all nodes are in reach, or check the content and "
