@@ -24,6 +24,7 @@ from tallystick._model.log import MAIN, Appended, Mutation, Operation
 from tallystick._rpc.calls import AttemptError, check_may_write
 from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint
+from tallystick._rpc.for_run import for_run
 from tallystick._rpc.retry import ATTEMPT_S, Failure, Retry, failure_of
 from tallystick._shared.calls import ClientCalls
 from tallystick._util.shield import shield
@@ -198,6 +199,8 @@ class AppendStream:
             epoch=self._fence.epoch,
             actor=self._actor,
         )
+        if not request.epoch:  # A lease guards its own writes.
+            request.for_run = for_run(self._calls, self._ref.namespace)
         convert.add_mutations(request, mutations)
         item = _Item(request)
         self._check_usable()

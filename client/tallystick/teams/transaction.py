@@ -13,6 +13,7 @@ from tallystick._model import convert
 from tallystick._model.json import check_text
 from tallystick._model.log import MAIN, Mutation, Operation
 from tallystick._model.owned_names import owner_of
+from tallystick._rpc.for_run import for_run
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._shared.calls import ClientCalls
 from tallystick.causality.read_tracker import REQUEST_BYTES, NewReads
@@ -164,6 +165,7 @@ class TeamTransaction:
         self._request = team_pb2.TransactRequest(
             namespace=namespace, idempotency_key=calls.key(idempotency_key), actor=actor
         )
+        self._request.for_run = for_run(calls, namespace)
         self._has_callers_key = idempotency_key is not None
         self._timeout_s = timeout_s
         self._parts: dict[tuple[str, str], TransactionPart] = {}

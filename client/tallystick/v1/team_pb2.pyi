@@ -66,12 +66,15 @@ class TransactRequest(_message.Message):
     PARTS_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    FOR_RUN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     idempotency_key: _builtins.str
     """Retries with the same key take effect only once, even with reordered parts, as long as one of the logs still stores
     the key.
     """
     actor: _builtins.str
+    for_run: _builtins.str
+    """the token of the run that writes this; refused as StaleOwner if that run is gone"""
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionPart]:
         """At most 1000 parts, one per log. At most 100 may have mutations, and the first one must."""
@@ -83,10 +86,11 @@ class TransactRequest(_message.Message):
         parts: _abc.Iterable[Global___TransactionPart] | None = ...,
         idempotency_key: _builtins.str = ...,
         actor: _builtins.str = ...,
+        for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "idempotency_key", b"idempotency_key", "namespace", b"namespace", "parts", b"parts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "for_run", b"for_run", "idempotency_key", b"idempotency_key", "namespace", b"namespace", "parts", b"parts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

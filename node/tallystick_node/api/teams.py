@@ -190,7 +190,8 @@ class TeamServicer(calls.StoreServicer, team_pb2_grpc.TeamServiceServicer):
         sizes = [(_target(request.namespace, part.agent), len(part.mutations)) for part in request.parts]
         offsets = mutation_offsets(sizes, by_name=version > 0)
         parts = [_admit_part(request.namespace, at, part, offsets[at]) for at, part in enumerate(request.parts)]
-        return transactions.Transact(self._log.unix_ms(), tuple(parts), actor=actor, version=version)
+        for_run = self._for_run(request.for_run)
+        return transactions.Transact(self._log.unix_ms(), tuple(parts), actor=actor, version=version, for_run=for_run)
 
     async def _checkpoint(self, namespace: str, name: str, read_from: ReadOptions) -> TeamCheckpointRecord:
         check_name("namespace", namespace)

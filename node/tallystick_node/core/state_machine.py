@@ -144,7 +144,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(branches.Fork, branches.fork),
         _command(branches.ForkTeam, branches.fork_team, from_checkpoint=Since.FORKS_FROM_CHECKPOINTS),
         _command(branches.DeleteBranch, branches.delete_branch),
-        _command(transactions.Transact, transactions.transact),
+        _command(transactions.Transact, transactions.transact, for_run=Since.RUN_LIFECYCLE),
         _command(teams.TakeTeamCheckpoint, teams.take_team_checkpoint),
         _command(teams.DeleteTeamCheckpoint, teams.delete_team_checkpoint),
         _command(contexts.CreateContext, contexts.create_context),

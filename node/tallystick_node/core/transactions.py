@@ -60,7 +60,7 @@ class Part(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Transact:
-    """Append to several logs of one namespace, all or none. `schemas` is as in `Append`.
+    """Append to several logs of one namespace, all or none. `schemas` and `for_run` are as in `Append`.
 
     Attributes:
         fingerprint: like that of `idempotency`, but over the parts in the order of their logs' names. Empty in commands
@@ -75,6 +75,7 @@ class Transact:
     schemas: int = 0
     fingerprint: bytes = b""
     version: int = 0
+    for_run: str = ""
 
     def check(self) -> None:
         checks.check_actor(self.actor)
@@ -131,6 +132,8 @@ def transact(tables: Tables, command: Transact) -> Applied:
 
 def append_parts(tables: Tables, command: Transact) -> tuple[TransactionResult, tuple[MutationEvent, ...]]:
     """Apply a transaction that is no retry, and return its result and events. Raises as `transact`."""
+    if command.for_run and command.parts:
+        checks.find_writer(tables, command.parts[0].target.namespace, command.for_run)
     logs = [_check_part(tables, at, part, command.schemas) for at, part in enumerate(command.parts)]
     new_versions = [
         _find_version_changes(tables, at, part, log)

@@ -1336,6 +1336,7 @@ class Transact(_message.Message):
     SCHEMAS_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    FOR_RUN_FIELD_NUMBER: _builtins.int
     actor: _builtins.str
     namespace: _builtins.str
     schemas: _builtins.int
@@ -1348,6 +1349,8 @@ class Transact(_message.Message):
     """Version of the rules for applying it. 0 (version 1): parts are applied in request order. 2: they are applied in
     name order, and all mutations get the same time.
     """
+    for_run: _builtins.str
+    """as in Append"""
     @_builtins.property
     def idempotency(self) -> Global___Idempotency: ...
     @_builtins.property
@@ -1364,10 +1367,11 @@ class Transact(_message.Message):
         schemas: _builtins.int = ...,
         fingerprint: _builtins.bytes = ...,
         version: _builtins.int = ...,
+        for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "fingerprint", b"fingerprint", "idempotency", b"idempotency", "namespace", b"namespace", "parts", b"parts", "schemas", b"schemas", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "fingerprint", b"fingerprint", "for_run", b"for_run", "idempotency", b"idempotency", "namespace", b"namespace", "parts", b"parts", "schemas", b"schemas", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
