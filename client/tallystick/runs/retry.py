@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from bdb import BdbQuit
 from collections.abc import Callable, Iterator, Sequence
@@ -21,7 +22,10 @@ LONGEST_PAUSE_S: Final = 60.0
 """Bounds of the pause between two attempts at a step. It doubles each time, with some jitter."""
 
 LONGEST_CHOSEN_PAUSE_S: Final = 3600.0
-"""The longest pause that `Retry-After`, `retry_on` or `backoff` can ask for. A longer one is cut to this."""
+"""The longest pause that `Retry-After` or `retry_on` can ask for. A longer one is cut to this."""
+
+LONGEST_BACKOFF_S: Final = 365 * 86400.0
+"""The longest pause that a `backoff` function can ask for. A longer one is cut to this, with a warning."""
 
 RetryOn: TypeAlias = "type[Exception] | Sequence[type[Exception]] | Callable[[Any], bool | float | None]"
 """The classes of the errors that are worth another attempt, or a function that decides it for an error."""
@@ -46,6 +50,8 @@ _SIGNALS: Final = {
     "langchain_core": ("ToolException",),
 }  # fmt: skip
 """By package, the exceptions with which frameworks steer or end a loop. They are named so that none is imported."""
+
+logger = logging.getLogger(__name__)
 
 
 @final  # A failed step is stored with the name of this class, by which later runs know that nothing happened.
@@ -112,7 +118,9 @@ class RetryPolicy:
 
     def _backoff_s(self, attempt: int, rng: Random) -> float:
         if callable(self.backoff):
-            return _bounded(self.backoff(attempt))
+            if (pause_s := self.backoff(attempt)) > LONGEST_BACKOFF_S:
+                logger.warning("the backoff of a step asks for a pause of more than a year, so the step waits a year")
+            return min(max(0.0, pause_s), LONGEST_BACKOFF_S)
         grown_s = self.backoff * 2.0 ** min(attempt - 1, 64)
         return min(grown_s, max(LONGEST_PAUSE_S, self.backoff)) * rng.uniform(0.5, 1.0)
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
+import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
 from typing import Any, Final, cast
@@ -95,3 +97,13 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
             if os.getpid() != self._pid or is_from_signal_handler(error):
                 raise
             raise RuntimeError("a task of the workflow called sys.exit") from error
+        except KeyboardInterrupt as error:
+            if os.getpid() != self._pid or is_from_signal_handler(error) or _has_default_interrupt():
+                raise
+            raise RuntimeError("the code of the workflow raised KeyboardInterrupt") from error
+
+
+def _has_default_interrupt() -> bool:
+    """Return whether Python's own handler can interrupt this thread. Its error looks like one that code has raised."""
+    handlers = map(signal.getsignal, signal.valid_signals())
+    return threading.current_thread() is threading.main_thread() and signal.default_int_handler in handlers

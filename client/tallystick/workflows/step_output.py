@@ -30,6 +30,7 @@ class StepOutput:
         self._prefix = f"{steps_name(stored.token)}:"
         self._completed: set[str] = set()
         self._steps_with_text: set[str] = set()
+        self._earlier_steps_with_text: set[str] | None = None
         self._cancelled_in: dict[str, list[tuple[str, int]]] = {}
         self._attempts_with_text: WeakSet[Scope] = WeakSet()
         self._earlier: WeakKeyDictionary[Scope, list[OutputEvent]] = WeakKeyDictionary()
@@ -67,6 +68,8 @@ class StepOutput:
 
     async def flush(self, scope: Scope) -> None:
         """Store the output of a step before its result, since a kept step emits nothing again."""
+        if scope.attempt > 1:
+            await self._withdraw_skipped(scope)
         await self._output.flush()
         self._output.raise_if_refused(self._label(scope.inside))
         self._completed.add(scope.inside)
@@ -95,6 +98,17 @@ class StepOutput:
             inner = await scope.run.replay.stored.inside(call.name, {self._prefix + each.step for each in events})
         steps = set(map(self._label, [call.name, *inner]))
         self._output.move([event for event in events if event.step in steps])
+
+    async def _withdraw_skipped(self, scope: Scope) -> None:
+        """Withdraw the text of inner steps that only earlier attempts have called, unless `done()` skips them."""
+        stored = scope.run.replay.stored
+        if self._earlier_steps_with_text is None:
+            events = await self._store.emitted(self._stored.agent, self._stored.id) if self._stored.outputs else []
+            self._earlier_steps_with_text = {self._prefix + each.step for each in events}
+        for name in sorted(await stored.inside(scope.inside, self._steps_with_text | self._earlier_steps_with_text)):
+            if (call := stored.by_name[name]).is_unasked(scope) and not call.origin.is_skippable:
+                self._earlier_steps_with_text.discard(name)
+                self._reset(name)
 
     def _take_cancelled(self, outer: str) -> list[str]:
         return [name for name, attempt in self._cancelled_in.pop(outer, ()) if self.attempts[name] == attempt]

@@ -428,6 +428,9 @@ async def run_here(
         if started.behind:
             text = "agent %s first has to end its run %s. If nothing executes that run, start a worker or cancel it"
             logger.warning(text, agent, started.behind)
+        elif started.status == workflow_pb2.RUN_STATUS_QUEUED and not started.ready_unix_ms:
+            text = "agent.run waits until the lease of agent %s is released. If the caller holds it, that never happens"
+            logger.warning(text, agent)
         if answer.has_caller:
             logger.warning(_SHARED, started.id, agent)
         handle = _RunHere(store, open_log(store, agent), started.id)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import signal
 import sys
 from contextlib import suppress
 
@@ -175,6 +176,12 @@ async def copies_address(agent):
         for name in ("other", agent.name):
             with suppress(tallystick.StaleOwner, asyncio.CancelledError):
                 await agent.client.agent(name).update({"address": "Elm Street"})
+            with suppress(tallystick.StaleOwner, asyncio.CancelledError):
+                async with agent.client.transaction() as team:
+                    team.agent(name).append(tallystick.ops.set("/town", "Leeds"))
+            with suppress(tallystick.StaleOwner, asyncio.CancelledError):
+                async with agent.client.agent(name).stream() as stream:
+                    await stream.append(tallystick.ops.set("/floor", 2))
         happened.append("ended")
 
     await copy()
@@ -190,3 +197,73 @@ async def test_the_step_of_an_erased_run_appends_to_no_agent(cluster, client):
         happened.append("erased")
         await has_happened("ended")
     assert [await client.agent(name).get_state() for name in ("a", "other")] == [{}, {}]
+
+
+@tallystick.step
+async def say(text):
+    await tallystick.emit(text)
+
+
+@tallystick.step
+async def say_inside(text):
+    await say(text)
+
+
+@pytest.mark.parametrize("pause_s", [1, 7200])
+@simulated()
+async def test_the_text_of_inner_steps_that_the_last_attempt_skips_is_withdrawn(cluster, client, pause_s):
+    @tallystick.step(backoff=lambda _: pause_s)
+    async def answer():
+        happened.append(cluster.now)
+        await say_inside("kept")
+        await say_inside(f"draft {len(happened)}")
+        if len(happened) == 1:
+            raise ConnectionError
+
+    @tallystick.workflow
+    async def answers(agent):
+        await say("before")
+        await answer()
+
+    shown = []
+    async with client.worker(answers):
+        async for event in (await client.agent("a").start(answers)).output():
+            if event.kind == "value":
+                shown.append(event)
+            elif event.kind == "reset":
+                shown = [each for each in shown if each.step != event.step]
+    assert [each.value for each in shown] == ["before", "kept", "draft 2"]
+    assert happened[1] - happened[0] >= pause_s
+
+
+@pytest.mark.parametrize("is_parallel", [False, True])
+@simulated()
+async def test_a_step_that_raises_keyboard_interrupt_fails_only_its_run(cluster, client, is_parallel):
+    @tallystick.step
+    async def interrupt():
+        raise KeyboardInterrupt
+
+    @tallystick.workflow
+    async def interrupts(agent, is_parallel):
+        await (asyncio.gather(interrupt()) if is_parallel else interrupt())
+
+    before = signal.signal(signal.SIGINT, lambda *_: None)  # `asyncio.run` has a handler of its own too.
+    try:
+        async with client.worker(interrupts):
+            with pytest.raises(RuntimeError, match="raised KeyboardInterrupt"):
+                await (await client.agent("a").start(interrupts, is_parallel)).result()
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+@simulated()
+async def test_agent_run_says_that_it_waits_for_a_lease(cluster, client, caplog):
+    happened.append("repaired")
+    for _ in range(2):
+        await client.agent("a").run(provided, 0)
+    assert "waits until the lease" not in caplog.text
+    async with client.agent("a").lease():
+        running = asyncio.create_task(client.agent("a").run(provided, 1))
+        await cluster.sleep(1)
+        assert "waits until the lease" in caplog.text
+    assert await running == 1
