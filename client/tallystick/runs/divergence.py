@@ -11,6 +11,7 @@ import itertools
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -18,9 +19,9 @@ from weakref import WeakKeyDictionary
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.equal_calls import Origin, Origins
-from tallystick.runs.identity import ASK, ONCE, STEP, call_digest, call_parts, function_in, stored_label
+from tallystick.runs.identity import ASK, NAMED_STEP, ONCE, STEP, call_digest, call_name, call_parts, stored_label
 from tallystick.runs.log import RunLog, returning
-from tallystick.runs.notes import DIVERGED, KEPT, Notes
+from tallystick.runs.notes import DIVERGED, KEPT, LASTING, Note, Notes
 from tallystick.runs.scope import Caller, Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 from tallystick.runs.threads import POOL_TASK
@@ -40,6 +41,11 @@ CANDIDATES: Final = 100
 _LEAST_S: Final = 0.02
 """The other tasks get at least this long, since they may have been started together with the new effect."""
 
+_MIXED_UP: Final = (
+    " in another order or more often than before, and identified_by doesn't distinguish those calls. One of them has "
+    "got the stored result of another instead of being made"
+)
+
 logger = logging.getLogger(__name__)
 
 
@@ -57,6 +63,8 @@ class Divergence:
         first_new: the label of the first step of this execution that no earlier one had begun.
         asked_s: when the code last asked for a stored call, by the clock of the event loop.
         checked: the calls that are being checked.
+        kept: by the name of a stored call, the note by which another call of this execution has kept it.
+        mixed_up: the stored calls whose results may have gone to other calls.
         is_busy: returns whether other tasks are known to be on their way to further calls.
         decide: gets a call, the stored ones and the warning. It holds the run, or returns None for a mere warning.
     """
@@ -69,6 +77,10 @@ class Divergence:
         self.decide: Callable[[Call, Sequence[StoredCall], str], Awaitable[Decision | None]] | None = None
         self._agent, self._stored, self._notes, self._log = agent, stored, notes, log
         self._origins = origins
+        self.kept: Final[dict[str, Note]] = {}
+        self.mixed_up: Final[list[StoredCall]] = []
+        self._asked_with: dict[StoredCall, str] = {}
+        self._highest_counts: dict[tuple[Scope, str], int] = {}
         self._may_have_happened: dict[StoredCall, bool] = {}
         self._seen_seqs: WeakKeyDictionary[object, int] = WeakKeyDictionary()
         self._alike: dict[tuple[str, str, int], deque[StoredCall]] = {}
@@ -79,8 +91,9 @@ class Divergence:
         """Record how far a task has come. A stored call that was taken for replaced counts again if asked for."""
         task = POOL_TASK.get() or caller_thread.get() or asyncio.current_task()
         call.after_seq = self._seen_seqs.get(task, 0)
-        if (stored := self._stored.by_name.get(call.name)) is None:
+        if (stored := self._stored.get(call.name)) is None:
             return
+        self._asked_with[stored] = call.given
         if stored.step and stored.step.is_completed:
             self._seen_seqs[task] = max(call.after_seq, stored.step.ended_seq)
             for name in self._kept_inside.get(stored.id, ()):
@@ -116,6 +129,56 @@ class Divergence:
             self.checked.remove(call)
         return True
 
+    def note_if_lasting(self, call: Call) -> None:
+        """Note a step whose name doesn't say which run has made it. A plain run notes only each step's first call."""
+        if call.once_per is None or not call.name.startswith(ONCE if call.once_per else ""):
+            return
+        key = digest_of(call.name if call.caller.scope.run.workflow else [call.label, *call.once_per])
+        if not (self._notes.get(LASTING, key) or self._stored.get(call.name)):
+            origin, in_handler = Origin.of(call.cause), "" if call.caller.handling is None else "1"
+            made_for = origin.made_for.replace(digest_of(call.name), "")  # Its own `done()` asks for it.
+            origin = replace(origin, effect=STEP, made_for=made_for, in_handler=in_handler)
+            value = {"call": [call.name, call.label, list(call.once_per), origin.cause]}
+            self._notes.add(LASTING, key, value, call.caller.scope.run.replay.cause)
+
+    async def with_arguments(self, call: Call) -> dict[int, StoredCall]:
+        """If `identified_by` makes several calls equal, return the stored ones that had all arguments of this one."""
+        is_one_of_several = call.given and self._origins.has_count(call.digest, 1 if call.count > 1 else 2)
+        return await self._stored.with_arguments(call.label, call.digest, call.given) if is_one_of_several else {}
+
+    async def _taken_by_others(self, call: Call) -> list[StoredCall]:
+        exact = await self.with_arguments(call)
+        newest = () if call.count in exact else itertools.islice(reversed(exact.values()), CANDIDATES)
+        return [each for each in newest if self._asked_with.get(each, call.given) != call.given][::-1]
+
+    async def check_result_is_own(self, call: Call) -> None:
+        """Hold the run or warn, if a stored result turns out to have gone to another call than its own."""
+        scope, stored = call.caller.scope, self._stored.get(call.name)
+        if stored and not call.is_kept and (note := self.kept.pop(call.name, None)):
+            # The added call needs another name, since its own has a copy of the result.
+            self._notes.withdraw([note])
+            self._notes.add(KEPT, note.key, {"stored": call_name(scope.run.name, call.label, digest_of(note.name), 1)})
+            problem = (
+                f"it asks for the stored call of {call.label} that `keep` has given to another call. So that one was "
+                "added and hasn't been made. The decision is withdrawn, and `repeat` makes only the added call"
+            )
+            if self.decide:
+                await self.decide(call, [stored], problem)
+            self._warn_of_mix_up(call, stored, problem)
+        elif call.count in await self.with_arguments(call):
+            self._highest_counts[scope, call.digest] = call.count
+        elif taken := await self._taken_by_others(call):
+            self._warn_of_mix_up(call, taken[0])
+        elif stored and stored.origin.given and self._highest_counts.get((scope, call.digest), 0) > call.count:
+            self._warn_of_mix_up(call, stored)
+
+    def _warn_of_mix_up(self, call: Call, stored: StoredCall, problem: str = "") -> None:
+        problem = problem or f"it calls {call.label}{_MIXED_UP}"
+        self.mixed_up.append(stored)
+        if self._notes.get(DIVERGED, key := digest_of([call.digest])) is None:
+            logger.warning("%s", warning := f"a run of agent {self._agent} goes another way in its replay: {problem}")
+            self._notes.add(DIVERGED, key, {"new": "", "warning": warning})
+
     def warn_of_postponed(self, scope: Scope) -> None:
         """At the end of a plain run's execution, warn about the stored calls that its pools never asked for."""
         for note in self._notes.of_kind(DIVERGED):
@@ -127,7 +190,8 @@ class Divergence:
         stored = self._stored
         labels = {call_parts(name)[0]: None for name, each in stored.by_name.items() if each.id not in scope.asked}
         labels.pop(ASK, None)  # No replay asks again whether a step has happened.
-        return [each for label in labels for each in await stored.unasked(scope, label) if self.is_open(each)]
+        found = [each for label in labels for each in await stored.unasked(scope, label)]
+        return list(filter(self.is_open, found + (stored.unasked_lasting(scope) if scope.run.workflow else [])))
 
     async def warn_of_unasked(self, scope: Scope) -> None:
         """Warn if the run's function has returned without asking for a stored effect, whatever change has caused it."""
@@ -135,11 +199,12 @@ class Divergence:
         if left := [each for each in effects if await self.may_have_happened(each)]:
             warning = (
                 f"a run of agent {self._agent} has ended without asking for its stored call of "
-                f"{', '.join(sorted({function_in(each.name) for each in left}))}. If another call has taken its "
+                f"{', '.join(sorted({each.label for each in left}))}. If another call has taken its "
                 "place, that effect has happened twice. `tallystick agent steps` lists the calls"
             )
             logger.warning("%s", warning)
             self._notes.add(DIVERGED, left[0].id, {"new": "", "warning": warning})
+        if left or self.mixed_up:
             await self._notes.write()
 
     def is_open(self, stored: StoredCall, call: Call | None = None) -> bool:
@@ -185,13 +250,19 @@ class Divergence:
         def counts(stored: StoredCall) -> bool:
             return (bool(scope.inside) or stored.is_unasked(scope)) and self.is_open(stored, call)
 
+        replaced = [each for each in self._stored.unasked_lasting(scope) if _replaces(call, each)]
+        lasting = await self._happened(replaced, call)
+        if not call.effect:
+            return list(lasting)[:CANDIDATES]
+        if taken := await self._happened(await self._taken_by_others(call), call):
+            return list(taken)
         async with self._searching:
             if not is_shared or (alike := self._alike.get(kind)) is None:
                 unasked = await self._stored.unasked(scope, call.label)
                 alike = await self._happened([each for each in unasked if self._is_alike(each, call)], call)
                 if is_shared:
                     self._alike[kind] = alike
-            changed = await self._happened(await self._of_changed_step(call), call)
+            changed = dict.fromkeys(lasting + await self._happened(await self._of_changed_step(call), call))
         while alike and not counts(alike[0]):
             alike.popleft()
         return list(itertools.islice(filter(counts, itertools.chain(changed, alike)), CANDIDATES))
@@ -223,8 +294,9 @@ class Divergence:
             is_past = call.caller.scope.inside or stored.seq < call.after_seq
             return not (is_past and self._may_be_inner_call(stored, call))
         if call.identified_by and origin.identified_by == call.identified_by:
-            # It wasn't found if the step around it has changed.
-            return origin.identity == call.identity and origin.outer != Origin.of(call.cause).outer
+            # It wasn't found if the step around it has changed, or the name of the agent whose tool it is.
+            is_moved = origin.outer != Origin.of(call.cause).outer or origin.effect != call.effect
+            return origin.identity == call.identity and is_moved
         return origin.effect == call.effect
 
     def _may_be_inner_call(self, stored: StoredCall, call: Call) -> bool:
@@ -259,6 +331,8 @@ class Divergence:
         if decision is None:
             self._warn(call, passed, problem)
         elif decision.keeps:
+            if decision.stored in await self._taken_by_others(call):
+                self._warn_of_mix_up(call, decision.stored)
             await self._keep(call, decision.stored)
         else:
             self._notes.add(DIVERGED, decision.stored.id, {"new": call.name})
@@ -280,7 +354,8 @@ class Divergence:
 
     async def _keep(self, call: Call, stored: StoredCall) -> None:
         """Give a call the name, and so the result and the effect key, of a stored one."""
-        self._notes.add(KEPT, digest_of(call.name), {"stored": stored.name, "outer": Origin.of(call.cause).outer_ids})
+        value = {"stored": stored.name, "outer": Origin.of(call.cause).outer_ids}
+        self.kept[stored.name] = self._notes.add(KEPT, digest_of(call.name), value)
         call.caller.scope.record_call(stored.name)
         await self._notes.write()
         if (found := await self._log.find(stored.name)) is not None and found.is_completed:
@@ -289,13 +364,27 @@ class Divergence:
         call.name = stored.name
 
 
+def _replaces(call: Call, lasting: StoredCall) -> bool:
+    """Return whether a new effect may stand for an unasked step that outlives the run."""
+    if lasting.label == NAMED_STEP:
+        return call.label == NAMED_STEP and bool(lasting.origin.in_handler) == (call.caller.handling is not None)
+    is_renamed = lasting.is_undefined and (call.once_per is not None or call.effect == STEP)
+    return lasting.is_redefined and (is_renamed or lasting.label == call.label)
+
+
 def _difference(call: Call, stored: StoredCall) -> str:
+    if stored.lasting and (call.once_per is not None or stored.label != call.label):
+        return f", which may be its stored call of {stored.label} with another name or another once_per"
+    if call.given and call.given == stored.origin.given and call_parts(stored.name)[1] == call.digest:
+        return _MIXED_UP
     if call.name.startswith(ONCE) or stored.name.startswith(ONCE):
         return f", which has {'gained' if call.name.startswith(ONCE) else 'lost'} once_per since its stored call"
-    if (label := function_in(stored.name)) != stored_label(call.label):
+    if (label := stored.label) != stored_label(call.label):
         return f", which may be the new name of its stored step {label}"
     if stored.origin.identified_by != call.identified_by:
         return ", whose identified_by has changed since its stored call"
+    if call.identified_by and stored.origin.effect != call.effect:
+        return " for an agent of another name than before"
     if call.identified_by or call_parts(stored.name)[1] == call.digest:
         return " at another place than it did before"
     return " with other arguments than it did before"

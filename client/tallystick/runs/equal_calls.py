@@ -37,7 +37,7 @@ class Origin:
         run_module: the same for the run's function.
         within: the steps of other functions for which `done()` had said no before, as `FUNCTION:STEP,...` in digests.
         outer: digests of the names of the steps that it was made in, with commas between them.
-        effect, identified_by, identity: as in `Call`.
+        effect, identified_by, identity, given: as in `Call`.
         outer_done: for an effect inside a step that follows a "no" of `done()`, that step's `MADE_FOR/SITE/WITHIN`.
         classes, run_classes: the classes in the arguments of the step and of a plain run; see `identity.classes_in`.
         in_handler: "1" for an effect that was made while an exception was being handled.
@@ -56,6 +56,7 @@ class Origin:
     classes: str = ""
     run_classes: str = ""
     in_handler: str = ""
+    given: str = ""
 
     @property
     def outer_ids(self) -> list[str]:
@@ -276,6 +277,11 @@ class Counts:
                 self._candidates.pop(kind, None)
                 count = unsure[0]
         return self._take(digest, count)
+
+    def take_first_free(self, digest: str, given: str, counts: Iterable[int]) -> int:
+        """Take the first free one of the counts that were stored with certain arguments, or return 0."""
+        left = self._candidates.setdefault((digest, given), iter(counts))
+        return next((each for each in left if self.take_if_free(digest, each)), 0)
 
     def take_if_free(self, digest: str, count: int) -> bool:
         """Take a certain count, and return whether it was free."""

@@ -40,6 +40,13 @@ STEP: Final = "step"
 STEP_LABELS: Final[set[str]] = set()
 """The stored labels of all steps that this process has defined."""
 
+ONCE_PER: Final[dict[str, tuple[str, ...]]] = {}
+"""By label, the parameters in `once_per` of the steps that this process has defined with that option."""
+
+NAMED_STEP: Final = "agent.step"
+IN_LOOP: Final = ("loop", "place")
+"""The parameters that identify a call in the loop of a framework's agent."""
+
 FIRST_RUN: Final = 99_999_999
 """The number of the first run. Each later one has the number below."""
 

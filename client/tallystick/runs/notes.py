@@ -23,6 +23,7 @@ CANCELLED: Final = "cancelled"
 DIVERGED: Final = "diverged"
 KEPT: Final = "kept"
 KEYED: Final = "keyed"
+LASTING: Final = "lasting"
 HELD: Final = "held"
 WINNER: Final = "winner"
 UNSEEN: Final = "unseen"
@@ -45,6 +46,7 @@ _KINDS: Final = {
         DIVERGED,
         KEPT,
         KEYED,
+        LASTING,
         HELD,
         DELAY,
         BEGUN,

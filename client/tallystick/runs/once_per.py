@@ -53,7 +53,7 @@ class OnceSteps:
             fields := pitfalls.differing(pitfalls.plain_fields(first_owner), pitfalls.plain_fields(call.owner))
         ):
             pitfalls.object_differs(f"the result of step {step.label}", fields)
-        described = Call(caller, step.label, digest_of([name, caller.scope.inside]), name)
+        described = Call(caller, step.label, digest_of([name, caller.scope.inside]), name, once_per=step.once_per)
         stored = self._replay.stored
         with suppress(Invalid):  # A lambda was no step before it had a name.
             if stored.by_name and (stored.has_label(step.label) or stored.has_label(function_name(step.function))):

@@ -42,7 +42,7 @@ from tallystick.runs.failures import is_own_cancel
 from tallystick.runs.former_calls import find_former
 from tallystick.runs.identity import ASK, ONCE, call_name, call_parts, classes_in, stored_label
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
-from tallystick.runs.notes import FAILURE, KEPT, KEYED, WAIT, Note, Notes
+from tallystick.runs.notes import FAILURE, KEPT, KEYED, LASTING, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
@@ -75,6 +75,8 @@ class Call:
         step: the function and the arguments of a step without `once_per`.
         effect: "" if the call may be repeated with other arguments. Otherwise it stands for what the call acts on.
         identified_by, identity: for an effect with that option, the digests of its parameters and of their values.
+        given: for a step with `identified_by`, the digest of all its arguments that are JSON.
+        once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
         after_seq: where the newest of the stored results ended that its task has got before it.
         count: distinguishes it from equal calls.
         key: that of its notes. Each wait for one question has its own.
@@ -82,6 +84,7 @@ class Call:
         outcome_seq: where an earlier execution of this run stored its outcome; otherwise 0.
         contestants: those of `Agent.first` that it is made in.
         began: its mark in the order of its scope.
+        is_kept: a person has given it the name of another call.
         has_paused: its last attempt is known to have failed, and the pause after that is over.
         has_raised_cancel: in a plain run, its function has raised `CancelledError` though nobody cancelled it.
         to_forget: the notes of the inner calls whose failure ended its last attempt. They hold until the next attempt
@@ -100,6 +103,8 @@ class Call:
     effect: str = ""
     identified_by: str = ""
     identity: str = ""
+    given: str = ""
+    once_per: tuple[str, ...] | None = None
 
     after_seq: int = 0
     count: int = 0
@@ -110,6 +115,7 @@ class Call:
     outcome_seq: int = 0
     contestants: tuple[Contestant, ...] = ()
     began: int = 0
+    is_kept: bool = False
     has_paused: bool = False
     has_raised_cancel: bool = False
     attempts: int = 0
@@ -221,6 +227,8 @@ class Replay:
         for note in await self.notes.load(steps):
             if note.kind in (FAILURE, WAIT):
                 self.origins.add(note.value["digest"], note.value["count"], Origin.of(note.value["origin"]), note.seq)
+            elif note.kind == LASTING:
+                self.stored.add_lasting(note)
             elif note.kind == KEYED:
                 self._key_readers.add(note.value["step"])
 
@@ -269,8 +277,11 @@ class Replay:
             if self.has_races and (call.effect or call.name.startswith(ONCE)):
                 record_effect(scope)
             may_repeat = call.effect and (self.stored.by_name or self.stored.once_steps)
-            if may_repeat and not (call.has_outcome or call.name in self.stored.by_name):
+            if (may_repeat or call.once_per is not None) and not (call.has_outcome or self.stored.get(call.name)):
                 await self._check_new_effect(call)
+                self.divergence.note_if_lasting(call)
+            elif call.given or self.divergence.kept:
+                await self.divergence.check_result_is_own(call)
             if scope.inside and call.name.startswith(self.run_name):
                 self.stored.add_inner(call.name, Origin.of(call.cause))
             if not call.has_outcome:
@@ -345,18 +356,19 @@ class Replay:
         place = caller.made_for, site, call.module, self._module, caller.within, outer
         effect = call.effect, call.identified_by, call.identity, outer_done
         in_handler = "1" if call.effect and caller.handling is not None else ""
-        origin = Origin(*place, *effect, classes, self._classes, in_handler)
+        origin = Origin(*place, *effect, classes, self._classes, in_handler, call.given)
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
         wait = scope.counts.next(f"{call.digest}:{count}") if call.is_question else 1
         call.name = call.name or call_name(self.run_name, call.label, call.digest, count)
         call.key, call.cause = digest_of([call.digest, count, wait]), origin.cause
-        if call.effect and (kept := self.notes.get(KEPT, digest_of(call.name))):
+        while (call.effect or call.once_per is not None) and (kept := self.notes.get(KEPT, digest_of(call.name))):
             call.name = kept.value["stored"]
+            self.divergence.kept[call.name], call.is_kept = kept, True
         scope.record_call(call.name)
         for each in call.contestants:
             each.call_is_identified(call.key, MadeCall(call.digest, count, call.name, call.is_question))
-        if self.stored.by_name:
+        if self.stored.by_name or self.stored.lasting:
             self.divergence.call_is_identified(call)
         if call.step and not (self.divergence.first_new or call.name in self.stored.by_name):
             self.divergence.first_new = call.label
@@ -370,6 +382,8 @@ class Replay:
             )
         if not count and call.contestants:
             count = call.contestants[0].own_count(call.digest)
+        if call.given and not count and call.step and call.step.identity:  # Parallel calls come in any order.
+            count = scope.counts.take_first_free(call.digest, call.given, await self.divergence.with_arguments(call))
         return count or scope.counts.next(call.digest)
 
     async def _take_former(self, call: Call) -> bool:

@@ -20,6 +20,7 @@ from tallystick.errors import Invalid
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.identity import (
+    IN_LOOP,
     STEP,
     call_digest,
     former_name,
@@ -192,6 +193,13 @@ class Run:
             call.effect = STEP if step.takes_key or is_write or self.replay.reads_key(step.label) else ""
         elif step.takes_key:
             call.effect, call.identified_by, call.identity = STEP, digest_of([*step.identified_by]), digest_of(identity)
+            call.given = step_call.digest
+        elif step.identified_by == IN_LOOP:
+            if step.label.startswith("tool/"):
+                agent, *key_and_count = cast("list[JSON]", identity["loop"])
+                call.effect, call.identified_by, call.identity = digest_of(agent), "loop", digest_of(key_and_count)
+        elif step.identified_by:
+            call.given = digest_of(step.as_json(step_call.arguments, None))
         if step.name is None:
             call.module, call.twins = module_name(step.function), twin_modules(step.function, step.label)
             former = former_name(step.function)

@@ -24,7 +24,7 @@ from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.forks import EndingForks
-from tallystick.runs.identity import STEP_LABELS, check_label, function_name, once_name, stored_label
+from tallystick.runs.identity import ONCE_PER, STEP_LABELS, check_label, function_name, once_name, stored_label
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.retry import GiveUp, RetryPolicy
 
@@ -77,6 +77,8 @@ class StepFunction:
 
     def __post_init__(self) -> None:
         STEP_LABELS.add(stored_label(self.label))
+        if self.once_per:
+            ONCE_PER[self.label] = self.once_per
         if self.takes_key and not self.once_per and self.identified_by is None:
             EFFECTS[self.label] = self
 

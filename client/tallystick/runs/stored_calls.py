@@ -14,8 +14,19 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.equal_calls import Origin
-from tallystick.runs.identity import CHILD, NOTE, ONCE, STEP_LABELS, call_parts, once_name, stored_label
+from tallystick.runs.identity import (
+    CHILD,
+    NOTE,
+    ONCE,
+    ONCE_PER,
+    STEP_LABELS,
+    call_parts,
+    function_in,
+    once_name,
+    stored_label,
+)
 from tallystick.runs.log import EarlierStep, RunLog
+from tallystick.runs.notes import Note
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import StepCall
 
@@ -26,13 +37,29 @@ class StoredCall:
 
     Attributes:
         id: the digest of its name, as `Scope.asked` and `Origin.outer` have it.
-        step: None if it was first made in this execution.
+        step: None if it was first made in this execution, or is known from a note.
+        lasting, once_per: the label and that option of a step that outlives the run, from its note.
     """
 
     name: str
     id: str
     step: EarlierStep | None = None
     origin: Origin = Origin()  # noqa: RUF009 - it is frozen
+    lasting: str = ""
+    once_per: tuple[str, ...] = ()
+
+    @property
+    def label(self) -> str:
+        return self.lasting or function_in(self.name)
+
+    @property
+    def is_undefined(self) -> bool:
+        return self.label not in STEP_LABELS
+
+    @property
+    def is_redefined(self) -> bool:
+        """Whether it had `once_per`, and the program has no step of its name with those parameters in that option."""
+        return bool(self.once_per) and ONCE_PER.get(self.lasting) != self.once_per
 
     @property
     def seq(self) -> int:
@@ -46,7 +73,8 @@ class StoredCall:
     @property
     def short_name(self) -> str:
         """Its name without that of the run: `shop.pay:DIGEST:1`."""
-        return self.name.removeprefix(ONCE) if self.name.startswith(ONCE) else ":".join(map(str, call_parts(self.name)))
+        is_lasting = self.lasting or self.name.startswith(ONCE)
+        return self.name.removeprefix(ONCE) if is_lasting else ":".join(map(str, call_parts(self.name)))
 
 
 class StoredCalls:
@@ -54,13 +82,17 @@ class StoredCalls:
 
     Attributes:
         by_name: those of earlier executions, and those that this one has made inside steps.
+        lasting: by name, the steps that earlier executions have begun and that outlive the run.
         once_steps: returns the steps with `once_per` and a name that the run may have begun; None if it is new.
     """
 
     def __init__(self, log: RunLog) -> None:
         self.by_name: Final[dict[str, StoredCall]] = {}
         self.once_steps: Callable[[str], Awaitable[list[EarlierStep]]] | None = None
+        self.lasting: Final[dict[str, StoredCall]] = {}
         self._log = log
+        self._lasting_left: list[StoredCall] = []
+        self._by_arguments: dict[str, dict[tuple[str, str], dict[int, StoredCall]]] = {}
         self._once: dict[str, list[StoredCall]] = {}
         self._earlier: dict[str, list[StoredCall]] = defaultdict(list)
         self._inside: dict[tuple[str, str], dict[StoredCall, None]] = defaultdict(dict)
@@ -76,6 +108,37 @@ class StoredCalls:
                 self.by_name[step.name] = stored = StoredCall(step.name, digest_of(step.name), step)
                 self._earlier[label].append(stored)
         self._labels = {label for label in self._earlier if not label.startswith(CHILD)}
+
+    def add_lasting(self, note: Note) -> None:
+        """Learn a call of `agent.step` or of a step with `once_per`."""
+        name, label, once_per, cause = note.value["call"]
+        self.lasting[name] = StoredCall(name, digest_of(name), lasting=label, once_per=tuple(once_per))
+        self._lasting_left.append(self.lasting[name])
+        self._set_origin(self.lasting[name], Origin.of(cause))
+
+    def get(self, name: str) -> StoredCall | None:
+        """Return the call with a name, if the run has begun it."""
+        return self.by_name.get(name) or self.lasting.get(name)
+
+    def unasked_lasting(self, scope: Scope) -> list[StoredCall]:
+        """Do the same as `unasked` for the steps that outlive the run."""
+        root, *steps = scope.chain
+        self._lasting_left = _left(root, self._lasting_left)
+        return self._lasting_left + [
+            each for step in steps for each in _left(step, self._inside.get((ONCE, step.id), ()))
+        ]
+
+    async def with_arguments(self, label: str, digest: str, given: str) -> dict[int, StoredCall]:
+        """Return, by their counts, those equal calls of earlier executions whose other arguments were the same too."""
+        async with self._reading:
+            if label not in self._by_arguments:
+                found: dict[tuple[str, str], dict[int, StoredCall]] = defaultdict(dict)
+                calls = await self._with_origins(self.with_label(label))
+                for each in sorted(calls, key=lambda each: call_parts(each.name)):
+                    _, own_digest, count = call_parts(each.name)
+                    found[own_digest, each.origin.given][count] = each
+                self._by_arguments[label] = found
+        return self._by_arguments[label].get((digest, given), {})
 
     def undefined_labels(self) -> list[str]:
         """Return the stored labels that belong to no step of this program."""
@@ -154,7 +217,7 @@ class StoredCalls:
         if self.once_steps is not None and name not in self._once:
             steps = sorted(await self.once_steps(name), key=lambda step: step.begun_seq)
             self._once[name] = [StoredCall(step.name, digest_of(step.name), step) for step in steps]
-        calls = self._once.get(name, [])
+        calls = [self.lasting.get(each.name, each) for each in self._once.get(name, [])]
         if calls and not scope.run.workflow:  # A plain run has no stored start, so its calls are known by their values.
             own = tuple(f"{once_name(name, [each])}:" for each in call.given.values() if each not in (None, ""))
             calls = [each for each in calls if f"{each.name}:".startswith(own)]
@@ -180,7 +243,7 @@ class StoredCalls:
     def _set_origin(self, stored: StoredCall, origin: Origin) -> None:
         stored.origin = origin
         for outer in origin.outer_ids:
-            self._inside[call_parts(stored.name)[0], outer][stored] = None
+            self._inside[ONCE if stored.lasting else stored.label, outer][stored] = None
 
 
 def _left(scope: Scope, calls: Iterable[StoredCall]) -> list[StoredCall]:

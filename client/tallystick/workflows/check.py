@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn, cast
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.leases.lease import ClaimedLease
-from tallystick.runs.identity import CHILD, STEP_LABELS, call_parts
+from tallystick.runs.identity import CHILD, IN_LOOP, STEP
 from tallystick.runs.log import AgentLog
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
@@ -148,6 +148,7 @@ class _DryExecution(Execution):
         super().__init__(run, workflow, log, lease, writer, checker.blocking, lambda: None, is_strict=checker.strict)
         parts = self._step_output, self._delays, self._code, self.suspension, self.cancellation
         self._replay.control = self._dry = _DryControl(run, store, *parts)
+        self._replay.divergence.decide = None
         self._limit_s, self._has_tried_write = checker.limit_s, False
         awaits = run.wants_message or run.questions or run.awaited or run.due_unix_ms > found.now_unix_ms
         self._was_waiting = run.status == workflow_pb2.RUN_STATUS_WAITING and bool(awaits) and not run.cancel
@@ -228,20 +229,24 @@ class _DryExecution(Execution):
         return await self._replay.divergence.unasked(self._scope)
 
     async def _unasked_effects(self) -> list[StoredCall]:
-        divergence, unasked, stored = self._replay.divergence, await self._unasked(), self._replay.stored.by_name
+        divergence, unasked, stored = self._replay.divergence, await self._unasked(), self._replay.stored
         found = [each for each in unasked if self._is_effect(each) and await divergence.may_have_happened(each)]
         for call in self._dry.stopped:
-            if call.effect and call.name not in stored:
+            if call.effect and not stored.get(call.name):
                 found += await divergence.passed_over(call)
-        return list(dict.fromkeys(found))
+        return list(dict.fromkeys(found + divergence.mixed_up))
 
     def _is_effect(self, stored: StoredCall) -> bool:
-        origin, label = stored.origin, call_parts(stored.name)[0]
+        origin, label = stored.origin, stored.label
+        new = [each for each in self._dry.stopped if not self._replay.stored.get(each.name)]
+        is_passed = any(each.label == label for each in new)
+        if stored.lasting:
+            return stored.is_redefined or (is_passed and not origin.in_handler)
+        if origin.identified_by and origin.effect != STEP:  # A tool's agent may have got another name or key.
+            return bool(origin.outer) or any(each.step and each.step.step.identified_by == IN_LOOP for each in new)
         if origin.identified_by:
             # The step around it, its name, or the values that identify it may have changed.
-            known = self._replay.stored.by_name
-            is_passed = any(each.label == label and each.name not in known for each in self._dry.stopped)
-            return bool(origin.outer) or label not in STEP_LABELS or is_passed
+            return bool(origin.outer) or stored.is_undefined or is_passed
         if origin.effect or self._replay.reads_key(label):
             return True
         if origin.outer:
