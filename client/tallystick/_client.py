@@ -41,8 +41,9 @@ from tallystick.contexts.node_records import Verified
 from tallystick.contexts.registry import Contexts
 from tallystick.errors import Invalid
 from tallystick.history.branches import fork_team
-from tallystick.leases.lease import DEFAULT_TTL_S, ClientLeases
+from tallystick.leases.lease import DEFAULT_TTL_S, ClaimedLease, ClientLeases, Lease
 from tallystick.leases.renewals import Renewals
+from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.payloads.payloads import Payloads
 from tallystick.retention import Retention
 from tallystick.runs.questions import Question, Questions
@@ -887,6 +888,7 @@ class Client:
     async def _run_workflow(
         self,
         ref: common_pb2.AgentRef,
+        fence: WriteEpoch,
         workflow: Workflow[Any],
         args: Sequence[object],
         kwargs: Mapping[str, object],
@@ -895,6 +897,12 @@ class Client:
         ttl_s: float,
         blocking: Blocking | None = None,
     ) -> object:
+        if fence.is_held and isinstance(fence.lease, Lease) and not isinstance(fence.lease, ClaimedLease):
+            raise Invalid(
+                f"a workflow needs the lease of agent {ref.agent!r}, which this Agent object holds: call run after "
+                "the lease's block, or use start",
+                metadata={"field": "lease"},
+            )
         name, arguments = stored_call(workflow, args, kwargs)
         request = start_request(ref, name, None, None, None, "queue" if resume else "interrupt")
         request.continues = resume

@@ -46,8 +46,8 @@ def run_sync(
     """
     if isinstance(function, Workflow):
         blocking = Blocking(partial(agent.__class__, portal), portal.submit)
-        run, ref = inner.client._run_workflow, inner._ref  # noqa: SLF001
-        ran = run(ref, function, args, kwargs, resume=resume, ttl_s=ttl_s, blocking=blocking)
+        run, ref, fence = inner.client._run_workflow, inner._ref, inner._fence  # noqa: SLF001
+        ran = run(ref, fence, function, args, kwargs, resume=resume, ttl_s=ttl_s, blocking=blocking)
         return cast("ResultT", portal.run(ran))
     check_not_generator(function)
     if is_async(function):

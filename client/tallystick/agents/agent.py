@@ -1001,7 +1001,8 @@ class Agent:
                 client. The asyncio client runs coroutine functions, and the blocking client runs plain functions.
         """
         if isinstance(function, Workflow):
-            ran = self.client._run_workflow(self._ref, function, args, kwargs, resume=resume, ttl_s=ttl_s)  # noqa: SLF001
+            run = self.client._run_workflow  # noqa: SLF001
+            ran = run(self._ref, self._fence, function, args, kwargs, resume=resume, ttl_s=ttl_s)
             return cast("ResultT", await ran)
         check_not_generator(function)
         if not is_async(function):

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple, NoReturn
 import pycrdt
 
 from tallystick._model.json import JSON
+from tallystick._rpc.for_run import warn_of_late_edit
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.contexts.change_events import ChangeCollector
 from tallystick.contexts.changes import Change, differences
@@ -331,6 +332,7 @@ class Replica:
         self._check_usable()
         self._check()
         _ = self.writer
+        warn_of_late_edit()
 
     def _check_usable(self) -> None:
         if self._is_broken:

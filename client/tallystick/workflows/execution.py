@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import hashlib
 import inspect
 import logging
 import re
@@ -133,7 +134,7 @@ class Execution:
         self.children: Final = FailedChildren(self.store, stored)
         self.is_end_stored = False
         self._was_stopped = False
-        self._writer = Writer(self.store.calls, self.store.namespace, stored.token)
+        self._writer = Writer(self.store.calls, self.store.namespace, stored.token, lambda: lease.is_lost)
         self._calls: ClientCalls = self.store.calls
         self._agent_log = log
         self._people = self.store.questions
@@ -260,8 +261,10 @@ class Execution:
     async def random_id(self, key: str) -> str:
         """Return an id that is the same in every execution."""
 
-        async def drawn(_key: str) -> JSON:
-            return self._calls.runtime.new_key()
+        async def drawn(effect_key: str) -> JSON:
+            # The key follows from the cluster's random id, and is the same after a restore from a backup.
+            seed = effect_key or self._calls.runtime.new_key()
+            return hashlib.sha256(f"random id {seed}".encode()).hexdigest()[:32]
 
         return cast("str", await recorded("agent.random_id", key, drawn))
 

@@ -45,7 +45,9 @@ async def paying_child(agent):
 @tallystick.workflow
 async def runs_its_child(agent):
     await agent.receive()
-    return await agent.client.agent("child").run(paying_child)
+    other = await agent.client.agent("other").start(paying_child, id=await agent.random_id())
+    assert other.id != await agent.random_id()
+    return [await agent.client.agent("child").run(paying_child), await other.result()]
 
 
 def format_of(cluster, node_id):
@@ -264,9 +266,9 @@ def test_a_worker_leaves_a_node_that_is_cut_off_while_runs_of_others_become_due(
 
 
 @pytest.mark.slow
-def test_agent_run_in_a_workflow_keeps_its_effect_keys_after_a_restore():
+def test_children_in_agent_run_or_with_a_random_id_keep_their_effect_keys_after_a_restore():
     async def pay(cluster):
-        async with cluster.connect() as client, client.worker(runs_its_child):
+        async with cluster.connect() as client, client.worker(runs_its_child, paying_child):
             await client.resume_runs()
             run = await client.agent("parent").start(runs_its_child, id="r")
             await has_status(run, "waiting")

@@ -267,3 +267,39 @@ async def test_agent_run_says_that_it_waits_for_a_lease(cluster, client, caplog)
         await cluster.sleep(1)
         assert "waits until the lease" in caplog.text
     assert await running == 1
+
+
+@simulated()
+async def test_agent_run_is_refused_under_the_lease_of_its_own_object(cluster, client):
+    agent = client.agent("a")
+    async with agent.lease():
+        with pytest.raises(tallystick.Invalid, match="this Agent object holds"):
+            await agent.run(provided, 0)
+    assert not [each async for each in client.runs()]
+
+
+@pytest.mark.slow
+@simulated(contexts=True)
+async def test_an_erased_run_that_edits_a_context_warns_once(cluster, client, caplog):
+    @tallystick.step
+    async def edit():
+        async with client.context("plan") as plan:
+            plan.map("m")["early"] = 1
+            happened.append("begun")
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(100)
+            plan.map("m")["late"] = plan.map("m")["later"] = 1
+            happened.append("ended")
+
+    @tallystick.workflow
+    async def edits(agent):
+        await edit()
+
+    async with client.worker(edits):
+        run = await client.agent("a").start(edits)
+        await has_happened("begun")
+        assert "edits a shared context" not in caplog.text
+        await run.cancel(force=True)
+        await client.agent("a").erase()
+        await has_happened("ended")
+    assert caplog.text.count("edits a shared context") == 1
