@@ -1,5 +1,7 @@
 """Tallystick's saver passes the kit, on a folder and on three nodes."""
 
+import pytest
+
 import tallystick.sync
 from tallystick.testing.savers import Outcome, check_saver
 from tests.bench.savers import subjects
@@ -15,6 +17,7 @@ def test_a_folder(tmp_path):
     assert report["node_killed"].detail == "the run continued; nothing was lost"
 
 
+@pytest.mark.long
 def test_three_nodes(cluster, namespace):
     open_saver, server = subjects.on_cluster(cluster, namespace)
     report = check_saver(open_saver, server=server, pause_s=30)
