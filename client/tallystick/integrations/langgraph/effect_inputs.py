@@ -1,4 +1,4 @@
-"""Digests of what an effect is given, by which `once` notices that a name is used for something else."""
+"""Digests of the values around an effect, by which `once` and `run_graph` notice that a replay has other ones."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
+
+from langchain_core.messages import BaseMessage
+from pydantic import BaseModel
 
 from tallystick._inspection.closures import captured
 from tallystick._model.conversion import argument_json
@@ -47,6 +50,19 @@ def captured_digest(effect: object, args: tuple[object, ...]) -> str:
                 else:
                     level += islice(parts, _PARTS)
     return digest_of(found)
+
+
+def content_digest(value: object) -> str:
+    """Return the digest of a value, without the ids and metadata of its messages, which differ each time."""
+    return arguments_digest(None, (_content(value, _DEPTH),))
+
+
+def _content(value: object, depth: int) -> object:
+    if isinstance(value, BaseMessage):
+        return [str(value.text), [[each["name"], each["args"]] for each in getattr(value, "tool_calls", ())]]
+    if depth and isinstance(value, Mapping | BaseModel):
+        return {str(name): _content(each, depth - 1) for name, each in dict(value).items()}
+    return [_content(each, depth - 1) for each in value] if depth and isinstance(value, list | tuple) else value
 
 
 def _parts(value: object) -> Iterable[object] | None:

@@ -12,6 +12,7 @@ import re
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 from uuid import UUID
@@ -19,18 +20,23 @@ from uuid import UUID
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.outputs import LLMResult
 from langchain_core.runnables.config import var_child_runnable_config
+from langchain_core.tracers.context import register_configure_hook
 from langgraph.constants import TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from pydantic_core import to_jsonable_python
 
+from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import running_loop
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops import LoopOptions
+from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
+from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Caller, Scope
+from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.values import Suspended
@@ -39,6 +45,9 @@ _NS: Final = "langgraph_checkpoint_ns"
 _SETTLE_S: Final = 60.0
 """How long an error or interrupt waits for the work beside it."""
 _TASK_IDS: Final = re.compile(r":[^|]*")
+_LAST_INPUT: Final[ContextVar[object]] = ContextVar("tallystick_graph_input", default=None)
+_RUNNING: Final[ContextVar[GraphTasks | None]] = ContextVar("tallystick_graph_tasks", default=None)
+register_configure_hook(_RUNNING, inheritable=True)  # This reaches the calls that have their own callbacks.
 
 
 @dataclass(eq=False)
@@ -52,6 +61,8 @@ class Part:
         inner: the calls that it has begun.
         runner: the asyncio task that executes it, unless it is on a thread or has failed.
         asked_for: the ids of the tool calls that its own model calls have returned.
+        results: what its calls of models and tools have returned.
+        is_function, has_uneven_tasks: it is a `@task`; only some of its own `@task` calls have ended.
     """
 
     label: str
@@ -67,6 +78,12 @@ class Part:
     has_tokens: bool = False
     has_tools: bool = False
     has_results: bool = False
+    has_asking_tool: bool = False
+    is_function: bool = False
+    has_uneven_tasks: bool = False
+    parent: Part | None = None
+    refusal: Invalid | None = None
+    results: dict[Part, object] = field(default_factory=dict)
     runner: asyncio.Task[Any] | None = None
     asked_for: set[str] = field(default_factory=set)
     timer: asyncio.TimerHandle | None = None
@@ -79,6 +96,7 @@ class GraphTasks(BaseCallbackHandler):
     Attributes:
         failed: by the id of each error, the error and the innermost part that it has ended.
         interrupted_steps: the ids of the interrupts that were raised inside a step.
+        interrupts_after_calls: the ids of those whose tasks will repeat a call of a model or tool.
         finished_with_tools: the ids of the finished tasks that have called a tool.
         mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
     """
@@ -89,7 +107,10 @@ class GraphTasks(BaseCallbackHandler):
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
         self.interrupted_steps: Final[set[str]] = set()
         self.finished_with_tools: Final[set[str]] = set()
+        self.interrupts_after_calls: Final[set[str]] = set()
         self.mixes_answers = False
+        self._new_failures: set[str] = set()
+        self._displaced: set[str] = set()
         self._interrupted: dict[str, Part] = {}
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
         self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
@@ -104,6 +125,7 @@ class GraphTasks(BaseCallbackHandler):
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Let the block invoke the graph. It ends with `TimeoutError` if a call exceeds its `timeout_s`."""
+        _RUNNING.set(self)
         try:
             with CURRENT.narrowed_by(self._scope_of_code):
                 async with self._limit:
@@ -118,6 +140,7 @@ class GraphTasks(BaseCallbackHandler):
             self.failed[id(error)] = (error, late)
             raise error from None
         finally:
+            _RUNNING.set(None)
             for run_id in list(self._open):
                 self._end(run_id, asyncio.CancelledError())
 
@@ -132,7 +155,23 @@ class GraphTasks(BaseCallbackHandler):
             if runners and not self._execution.suspension.waits:
                 await asyncio.wait(runners, timeout=_SETTLE_S)
 
-    def on_chain_start(self, *_: Any, run_id: UUID, **event: Any) -> None:
+    def check_input(self, ns: str, given: object) -> None:
+        """Refuse to continue a subgraph with the input of another. LangGraph knows them only by their order."""
+        if (task := self._parts.get(ns) or self._parts.get(ns.rpartition("|")[0])) is None:
+            return
+        digest = content_digest([task.ns, given])
+        before = note.value["input"] if (note := self._note("subgraph", ns)) else digest
+        if digest in self._displaced or (before != digest and self._note("input", digest)):
+            task.refusal = Invalid(f"{task.label} starts its subgraphs in another order than before. Give each a Send")
+            raise task.refusal
+        if note is None:
+            self._on_loop(lambda: (self._add("subgraph", ns, input=digest), self._add("input", digest)))
+        elif before != digest:
+            self._displaced.add(before)
+            warn_once(f"{task.label} gives a subgraph another input than before, but gets the result for the old one")
+
+    def on_chain_start(self, _serialized: Any, inputs: Any, *, run_id: UUID, **event: Any) -> None:
+        _LAST_INPUT.set([event.get("name"), inputs])
         parent, outer = self._caller(event)
         if (metadata := event.get("metadata") or {}).get(_NS, parent.ns) == parent.ns:
             self._parts[run_id] = parent
@@ -142,7 +181,24 @@ class GraphTasks(BaseCallbackHandler):
                 "their results once that step is skipped. Remove @step, since their tasks are durable already"
             )
         else:
-            self._begin(run_id, parent, self._task(outer, metadata), None)
+            self._begin(run_id, parent, part := self._task(outer, metadata), None)
+            if metadata["langgraph_path"][-1] is True:
+                self._begin_function(run_id, part)
+
+    def _begin_function(self, run_id: UUID, part: Part) -> None:
+        """Raise the error of a `@task` again if its caller has caught it. LangGraph would repeat the task."""
+        part.is_function, note = True, self._note("error", part.task)
+        part.outer.failures.call_begins(part.label, None)
+        if part.task in self._new_failures:  # Its own `RetryPolicy` makes this attempt.
+            self._on_loop(lambda: self._run.replay.notes.withdraw(filter(None, [self._note("error", part.task)])))
+        elif note:
+            self._end(run_id, error := rebuilt_error(note.value["error"]))
+            raise error
+        elif part.parent and part.parent.has_uneven_tasks:
+            warn_once(
+                f"{part.label} starts when only some @task calls before it have ended. If their order varies, a "
+                "replay swaps their results. Put each chain of calls into a @task of its own, or use steps"
+            )
 
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **event: Any) -> None:
         task, id_ = self._parts.get(self._caller(event)[0].ns, self._root), event.get("tool_call_id")
@@ -174,9 +230,24 @@ class GraphTasks(BaseCallbackHandler):
             if used := getattr(message, "usage_metadata", None):
                 with part.scope.entered():
                     self._options.report(part.model, used["input_tokens"], used["output_tokens"])
+        replies = [getattr(each, "message", each.text) for group in response.generations for each in group]
+        self.on_tool_end(replies, run_id=run_id)
+
+    def on_tool_end(self, output: Any, *, run_id: UUID, **_: Any) -> None:
+        part = self._open.get(run_id)
         self._end(run_id, None)
+        if part and part.parent and not part.is_in_step:
+            part.parent.results[part] = output
+            if (note := self._note("result", part.scope.inside)) and content_digest(output) not in note.value["seen"]:
+                refusal = self._parts.get(part.ns, part).refusal = Invalid(
+                    f"{part.label} in {part.parent.label} has another result than before the interrupt, so the answer "
+                    "may not fit it. Make that call in a step or in an earlier node, and send the message again"
+                )
+                raise refusal
 
     def on_chain_end(self, *_: Any, run_id: UUID, **_event: Any) -> None:
+        if (part := self._open.get(run_id)) and part.refusal:  # Its code has caught it.
+            raise part.refusal
         self._end(run_id, None)
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
@@ -184,7 +255,6 @@ class GraphTasks(BaseCallbackHandler):
 
     on_retriever_start = on_chain_start
     on_chat_model_start = on_llm_start
-    on_tool_end = on_chain_end
     on_tool_error = on_llm_error = on_chain_error
 
     def _scope_of_code(self, entered: Scope) -> Scope:
@@ -195,7 +265,8 @@ class GraphTasks(BaseCallbackHandler):
         return _innermost(part or self._root, entered)
 
     def _caller(self, event: Mapping[str, Any]) -> tuple[Part, Scope]:
-        parent = self._parts.get(event.get("parent_run_id"), self._root)
+        around = getattr((var_child_runnable_config.get() or {}).get("callbacks"), "parent_run_id", None)
+        parent = self._parts.get(event.get("parent_run_id") or around, self._root)
         return parent, _innermost(parent, CURRENT.variable.get() or self._root.scope)
 
     def _task(self, outer: Scope, metadata: Mapping[str, Any], *, is_watched: bool = True) -> Part:
@@ -250,7 +321,7 @@ class GraphTasks(BaseCallbackHandler):
         if self._execution.suspension.over.done():  # LangGraph would pass a suspension to a node's error handler.
             raise Suspended
         self._parts[run_id] = self._open[run_id] = part
-        part.is_silent = parent.is_silent
+        part.parent, part.is_silent = parent, parent.is_silent
         part.runner = asyncio.current_task() if running_loop() is self._run.loop else None
         if part.ns == parent.ns:
             parent.inner.append(run_id)
@@ -269,6 +340,9 @@ class GraphTasks(BaseCallbackHandler):
             with self._lock:
                 self.failed.setdefault(id(error), (error, part))
                 self._failed_names.setdefault((part.outer, part.request), []).append(scope.inside)
+        is_kept = part.is_function and has_failed and not isinstance(error, TallystickError)
+        if is_kept and not self._note("error", part.task):
+            self._new_failures.add(part.task)
 
         def end() -> None:
             suspension.count_call(part.outer, -1)
@@ -276,7 +350,11 @@ class GraphTasks(BaseCallbackHandler):
                 part.timer.cancel()
             if error is not None and not suspension.over.done():
                 for failure in scope.failures.that_ended(error):  # The part's next attempt makes these calls again.
-                    self._run.replay.notes.withdraw(failure.notes)
+                    if has_failed or isinstance(failure.error, GraphBubbleUp):  # An `except` block may interrupt.
+                        self._run.replay.notes.withdraw(failure.notes)
+                if is_kept and isinstance(error, Exception):
+                    note = self._add("error", part.task, error=stored_error(error))
+                    part.outer.failures.add(error, [note], is_waiting=False)
                 if has_failed and scope.attempt:
                     self._execution.control.output.begin_attempt(scope, 0)  # This withdraws its text.
 
@@ -284,6 +362,15 @@ class GraphTasks(BaseCallbackHandler):
 
     def _check_repeats(self, part: Part, error: BaseException | None) -> None:
         """Notice what would go wrong when the task of a part that has just ended runs again."""
+        if part.is_function and part.parent:
+            part.parent.has_uneven_tasks = any(each.parent is part.parent for each in [*self._open.values()])
+        if isinstance(error, GraphInterrupt):
+            if part.parent and part.request:  # The tools beside an interrupted one haven't led to its question.
+                part.parent.has_asking_tool = True
+            calls = [each for each in [*part.results] if each.label == "model" or not part.has_asking_tool]
+            seen = [content_digest(part.results[each]) for each in calls]
+            self._on_loop(lambda: [self._add("result", each.scope.inside, seen=seen) for each in calls])
+            self.interrupts_after_calls.update(each.id for each in error.args[0] if part.has_results)
         if error is None and not part.is_in_step:
             self._parts.get(part.ns, part).has_results = True
             if part.has_tools:
@@ -291,13 +378,19 @@ class GraphTasks(BaseCallbackHandler):
         if isinstance(error, GraphInterrupt | Suspended) and part.has_results:
             warn_once(
                 f"{part.label} waits after a call of a model or tool, and will repeat that call unless it is a step. "
-                "An answer may then count for a result that nobody has seen. Give each call its own node or Send"
+                "The answer may not fit its new result. Give each call its own node or Send"
             )
         for each in error.args[0] if isinstance(error, GraphInterrupt) else ():
             first = self._interrupted.setdefault(each.id, part)
             self.mixes_answers |= first.ns == part.ns and part.scope not in first.scope.chain
 
-    def _on_loop(self, function: Callable[[], None]) -> None:
+    def _note(self, topic: str, name: str) -> Note | None:
+        return self._run.replay.notes.get(BEGUN, digest_of([topic, name]))
+
+    def _add(self, topic: str, name: str, **value: object) -> Note:
+        return self._note(topic, name) or self._run.replay.notes.add(BEGUN, digest_of([topic, name]), value)
+
+    def _on_loop(self, function: Callable[[], object]) -> None:
         if running_loop() is self._run.loop:
             function()
         else:
@@ -314,6 +407,13 @@ class Settling(BaseCallbackHandler):
 
     async def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         await self._tasks.settle(run_id, error)
+
+
+def check_subgraph(ns: str) -> None:
+    """Check the graph that has just started, as it reads its checkpoint. Only that read reveals its namespace."""
+    if (tasks := _RUNNING.get()) and (given := _LAST_INPUT.get()):
+        _LAST_INPUT.set(None)
+        tasks.check_input(ns, given)
 
 
 def _innermost(part: Part, entered: Scope) -> Scope:

@@ -24,15 +24,19 @@ from langgraph.types import Command, Interrupt, Send, StateSnapshot
 from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
+from tallystick._model.log import MAIN
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
 from tallystick.integrations._loops import ONE_ATTEMPT, Loop, LoopOptions, Price, StepOptions, open_loop
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
-from tallystick.integrations.langgraph.graph_tasks import GraphTasks, Settling
+from tallystick.integrations.langgraph.effect_inputs import content_digest
+from tallystick.integrations.langgraph.graph_tasks import GraphTasks, Settling, check_subgraph
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
 from tallystick.runs.current import CURRENT
+from tallystick.runs.identity import once_name
+from tallystick.runs.log import returning
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
@@ -40,6 +44,8 @@ from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import Execution, execution_of
 
 _TURN: Final = "tallystick_turn"
+_OWNER: Final = "tallystick_owner"
+_TIMES_ASKED: Final = 3
 _DUE: Final = "branch:to:"
 _RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
 """The counts for `run_limit` in LangChain's middleware. LangGraph would forget them at each retry or question."""
@@ -83,7 +89,7 @@ async def run_graph(
         allowed_types: Your own classes in the state, if the graph has no checkpointer. See `TallystickSaver`.
 
     Raises:
-        Conflict: Another turn has continued the thread since this one began.
+        Conflict: Another turn has continued the thread since this one began, or a deleted agent has left it.
         Invalid: The caller is no async workflow, or the graph has breakpoints or another kind of checkpointer.
         NotFound: A replay needs the turn's last checkpoint, which has been removed.
     """
@@ -105,12 +111,12 @@ async def run_graph(
     default: RunnableConfig = {"configurable": {"thread_id": agent.name if key is None else f"{agent.name}/{key}"}}
     thread_id = str(merge_configs(default, graph.config, config)["configurable"]["thread_id"])
     options = LoopOptions(model_calls, tool_calls, price)
-    with open_loop(graph.get_name(), key) as loop:
+    with open_loop("LangGraph", key) as loop:  # Under its own name, a renamed graph would begin its turn again.
         return await _Turn(scope, loop, graph, saver, options, config, context).run(thread_id, input)
 
 
 class _Asked(TypedDict):
-    """An interrupt as it is stored. `key` has its id and the number of its task's answers, since ids can repeat."""
+    """An interrupt as it is stored. Ids can repeat, so `key` adds its task's number of answers and a digest."""
 
     key: str
     task: str
@@ -133,29 +139,36 @@ class _Turn:
         self._scope, self._loop, self._options, self._config, self._context = scope, loop, options, config, context
         self._execution = cast("Execution", scope.run.execution)
         self._name = digest_of([scope.run.name, scope.inside, loop.id])
-        self._saver = parts_of(saver).for_workflow(self._before_write)
+        self._saver = parts_of(saver).for_workflow(self._before_write, check_subgraph)
         counts = {name: _value_of_turn(self._name) for name in _RUN_COUNTS & graph.channels.keys()}
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
         self._stored_tasks: set[str] = set()
         self._checkpoints = 0
-        self._thread_id = self._start = ""
+        self._thread_id = self._start = self._owner = ""
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
         self._origins: dict[str, tuple[str, int]] = {}
 
     async def run(self, thread_id: str, given: object) -> Any:
         async def begin() -> list[str]:
             newest = await self._saver.aget_tuple({"configurable": {"thread_id": thread_id}})
-            return [thread_id, newest.checkpoint["id"] if newest else ""]
+            owner = await self._owner_of(thread_id, newest.metadata if newest else {})
+            return [thread_id, newest.checkpoint["id"] if newest else "", owner, self._graph.get_name()]
 
         call = partial(self._loop.call, retry=ONE_ATTEMPT, may_suspend=True)
-        self._thread_id, self._start = await call("graph.begin", 0, begin)
+        self._thread_id, self._start, self._owner, name = await call("graph.begin", 0, begin)
+        if name != self._graph.get_name():
+            raise Invalid(f"this turn began with a graph named {name!r}. Bring that name back and retry the run")
         answers: dict[str, Any] = {}
-        in_steps: set[str] = set()
+        in_steps, times, compares = set[str](), Counter[str](), False
         for number in itertools.count():
-            end = await call("graph.run", number, partial(self._advance, given, answers))
+            end = await call("graph.run", number, partial(self._advance, given, answers, compares=compares))
             if not (asked := end["interrupts"]):
                 break
-            if any(each["task"] in in_steps for each in asked):
+            compares, places = end["compares"], {each["key"].rpartition(":")[0]: each["task"] for each in asked}
+            times.update(places.keys())
+            if any(times[place] > _TIMES_ASKED for place in places):
+                raise Invalid("an interrupt has another value each time, so no answer fits it. Compute it in a step")
+            if any(task in in_steps and times[place] == 1 for place, task in places.items()):
                 raise Invalid(
                     "a node interrupts again after an interrupt inside a step. LangGraph would mix up the answers "
                     "once that step is skipped. Call interrupt outside steps, or use agent.ask"
@@ -165,16 +178,29 @@ class _Turn:
             answers = dict(zip([each["key"] for each in asked], await asyncio.gather(*calls), strict=True))
         return await self._output(end["checkpoint"])
 
+    async def _owner_of(self, thread_id: str, metadata: Mapping[str, object]) -> str:
+        """If the thread is named after the agent, return an id that lasts until that agent is deleted."""
+        run, agent = self._scope.run, cast("Agent", self._scope.run.given_agent)
+        if agent.branch != MAIN or not f"{thread_id}/".startswith(f"{agent.name}/"):
+            return ""
+        new = returning(f"{agent.name} {self._execution.store.calls.runtime.rng.getrandbits(64):x}")
+        with outside_runs():
+            owner = str(await run.replay.log.step(once_name("langgraph.owner", ()), new, repeats=True))
+        if (last := str(metadata.get(_OWNER))) != owner and last.startswith(f"{agent.name} "):
+            raise Conflict(f"a deleted agent has left thread {thread_id!r}. Call the saver's delete_thread, then retry")
+        return owner
+
     async def _ask(self, asked: _Asked) -> object:
         return await cast("Agent", self._scope.run.given_agent).ask(asked["value"], response_schema=asked["schema"])
 
-    async def _advance(self, given: object, answers: Mapping[str, Any]) -> dict[str, Any]:
+    async def _advance(self, given: object, answers: Mapping[str, Any], *, compares: bool) -> dict[str, Any]:
         """Run the graph until it ends or has new interrupts. Each of its parts has its own number of attempts."""
         scope, failures = cast("Scope", CURRENT.get()), Counter[str]()
         if answers:
             await scope.run.replay.log.store_begin(scope.inside)
         # An answer that the graph has stored would count for its next interrupt, so in doubt it has to ask again first.
-        due = [*answers] if scope.attempt == 1 else []
+        # That is also the only way to see whether it still asks the same.
+        due = [*answers] if scope.attempt == 1 and not compares else []
         limit, first = {**(self._graph.config or {}), **self._config}.get("recursion_limit"), self._checkpoints
         while True:
             # LangGraph counts anew in each attempt. The input takes two checkpoints.
@@ -196,12 +222,13 @@ class _Turn:
         self._check_own(state.metadata or {}, may_be_edited=True)
         if state.next and not asked:
             raise _breakpoint_error()
-        return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked}
+        compares = bool(self._raised.keys() - tasks.interrupts_after_calls)  # `tasks` compares such calls instead.
+        return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked, "compares": compares}
 
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
         self._raised, self._origins = {}, {}
-        own: RunnableConfig = {"callbacks": [Settling(tasks), tasks], "metadata": {_TURN: self._name}}
-        config = merge_configs(self._config, self._at(), own)
+        own: RunnableConfig = {"metadata": {_TURN: self._name, _OWNER: self._owner}}
+        config = merge_configs(self._config, self._at(), own, {"callbacks": [Settling(tasks), tasks]})
         async with tasks.running():  # The mode "messages" makes models stream, and `tasks` emits their tokens.
             stream = self._graph.astream(
                 value, config, context=self._context, stream_mode="messages", durability="sync"
@@ -222,7 +249,7 @@ class _Turn:
         for id_, (place, raised) in self._raised.items():
             question, (task, count) = interrupts.question_of(self._saver.serde, place, raised), self._origins[id_]
             schema, is_in_step = interrupts.schema_with_yes_and_no(question), id_ in tasks.interrupted_steps
-            key = f"{id_}:{count}"
+            key = f"{id_}:{count}:{content_digest(raised.value)}"
             asked.append(_Asked(key=key, task=task, is_in_step=is_in_step, value=question.value, schema=schema))
         return asked
 
@@ -253,9 +280,13 @@ class _Turn:
             if not place.ns:
                 self._raised[each.id] = (place, each)
         if not over.done():
-            flushing = self._execution.control.output.flush_all()
-            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(flushing, run.loop))
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._flush(), run.loop))
         return not over.done()
+
+    async def _flush(self) -> None:
+        with outside_runs():
+            await self._scope.run.replay.notes.write()
+        await self._execution.control.output.flush_all()
 
     async def _has_begun(self) -> bool:
         found = await self._saver.aget_tuple(self._at())

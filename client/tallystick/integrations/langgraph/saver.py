@@ -66,7 +66,7 @@ class SaverParts(NamedTuple):
     in_flight: InFlight
     running_tasks: RunningTasks
     stored_values: Callable[[Client, Place, str], Awaitable[Sequence[object]]]
-    for_workflow: Callable[[BeforeWrite], TallystickSaver]
+    for_workflow: Callable[[BeforeWrite, Callable[[str], None]], TallystickSaver]
 
 
 class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
@@ -106,6 +106,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         self._names = Names(prefix)
         self._asks = questions
         self._before_write: BeforeWrite | None = None
+        self._before_read: Callable[[str], None] = lambda _ns: None
         self._cache = Cache()
         self._histories: Recent[deltas.Known] = Recent()
         self._in_flight = InFlight()
@@ -121,11 +122,13 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             Invalid: it has objects of a class that is not in `allowed_types`.
         """
         place = self._place(config)
+        self._before_read(place.ns)
         return self._loaded(place, config, self._connection.run(self._get(place, config, threading.get_ident())))
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Do the same as `get_tuple`."""
         place = self._place(config)
+        self._before_read(place.ns)
         return self._loaded(place, config, await self._connection.call(self._get(place, config, None)))
 
     def list(
@@ -410,10 +413,10 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             self._connection, self._names, self._in_flight, self._running_tasks, self._stored_values, self._for_workflow
         )
 
-    def _for_workflow(self, before_write: BeforeWrite) -> TallystickSaver:
+    def _for_workflow(self, before_write: BeforeWrite, before_read: Callable[[str], None]) -> TallystickSaver:
         """Return a saver that shares everything with this one, but leaves the questions to a workflow."""
         saver = copy.copy(self)
-        vars(saver).update(_asks=False, _before_write=before_write)
+        vars(saver).update(_asks=False, _before_write=before_write, _before_read=before_read)
         return saver
 
     async def _after_writes(

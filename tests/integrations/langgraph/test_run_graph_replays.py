@@ -1,0 +1,147 @@
+"""`run_graph` when something differs the next time that a node, a turn or an agent runs."""
+
+import asyncio
+
+import pytest
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.language_models import FakeListChatModel
+from langgraph.func import task
+from langgraph.types import RetryPolicy, interrupt
+
+import tallystick
+from tallystick.integrations.langgraph import TallystickSaver
+from tallystick.runs.pitfalls import warn_once
+from tests.integrations.durable_scenario import INPUT_TOKENS, simulate, world
+from tests.integrations.langgraph.test_run_graph import Model, answer_next, charge, deploy, job, outcome, sequence
+from tests.simulated.workflows.harness import has_status
+
+pytestmark = pytest.mark.slow
+
+
+def count(event):
+    world.begun[event] += 1
+    return world.begun[event]
+
+
+def test_subgraphs_never_swap_their_results(caplog):
+    async def one(at):
+        await asyncio.sleep((at + varies * count(at)) % 2)
+        return (await sequence(lambda: charge(9)).ainvoke({"log": [at]}))["log"][0]
+
+    async def both():
+        return [*await asyncio.gather(one(0), one(1)), interrupt("Go on?")]
+
+    deploy(sequence(both))
+    varies = False
+    assert outcome(job, answers=["yes"]).result == [[0, 1, "yes"]]
+    assert "another input" not in caplog.text
+    varies = True
+    with pytest.raises(tallystick.Invalid, match="another order"):
+        outcome(job, answers=["yes"])
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_overlapping_chains_of_tasks_warn(is_wrapped, caplog):
+    @task
+    async def wait(seconds):
+        await asyncio.sleep(seconds)
+
+    async def chain(seconds):
+        await wait(seconds)
+        await wait(seconds)
+
+    warn_once.cache_clear()
+    deploy(sequence(lambda: asyncio.gather(*map(task(chain) if is_wrapped else chain, [1, 3]))))
+    outcome(job)
+    assert ("swaps their results" in caplog.text) != is_wrapped
+
+
+def test_a_renamed_graph_fails_until_its_name_is_back():
+    async def pay():
+        return [await charge(9), interrupt("Go on?")]
+
+    async def scenario(_cluster, client):
+        async with client.worker(job):
+            await has_status(run := await client.agent("ann").start(job), "waiting")
+            deploy(sequence(pay, name="new"))
+            await answer_next(client, run, "yes")
+            with pytest.raises(tallystick.Invalid, match="'old'"):
+                await run.result()
+            deploy(sequence(pay, name="old"))
+            await run.retry()
+            assert await run.result() == [[1, "yes"]]
+
+    deploy(sequence(pay, name="old"))
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("decorator", "way", "attempts"),
+    [(task, "post", 1), (tallystick.step(attempts=1), "post", 1), (task(retry_policy=RetryPolicy()), "express", 2)],
+)
+def test_a_caught_error_stays_caught(decorator, way, attempts):
+    @decorator
+    async def express():
+        if count("express") == 1:
+            raise ConnectionError
+
+    async def ship():
+        try:
+            await express()
+        except ConnectionError:
+            return interrupt("Go on?") and "post"
+        return interrupt("Go on?") and "express"
+
+    deploy(sequence(ship))
+    assert (outcome(job, answers=[True]).result, world.begun["express"]) == ([way], attempts)
+
+
+def test_a_changed_interrupt_is_asked_again():
+    async def offer():
+        price = min(count("offer"), highest)
+        return [price, interrupt(price)]
+
+    deploy(sequence(offer))
+    highest = 2
+    assert outcome(job, answers=[lambda question: question.value] * 2).result == [[2, 2]]
+    highest = 99
+    with pytest.raises(tallystick.Invalid, match="another value each time"):
+        outcome(job, answers=[True] * 3)
+
+
+def test_an_approval_does_not_count_for_another_draft():
+    model = FakeListChatModel(responses=["a", "a", "b", "c"])
+
+    async def send():
+        return interrupt((await model.ainvoke("Write")).text) and count("sent")
+
+    deploy(sequence(send))
+    assert outcome(job, answers=[True]).result == [1]
+    with pytest.raises(tallystick.Invalid, match="another result"):
+        outcome(job, answers=[True])
+    assert not world.begun
+
+
+def test_a_model_with_its_own_callbacks_is_shown_and_counted():
+    async def reply():
+        return (await Model().ainvoke("hello", {"callbacks": [BaseCallbackHandler()]}, stream=True)).content
+
+    deploy(sequence(reply))
+    ended = outcome(job)
+    assert (["".join(ended.output)], ended.usage["input_tokens"]) == (ended.result, INPUT_TOKENS)
+
+
+def test_a_new_agent_does_not_continue_the_thread_of_a_deleted_one():
+    async def scenario(_cluster, client):
+        async with client.worker(job):
+            await (await client.agent("ann").start(job)).result()
+            await client.agent("ann").delete()
+            run = await client.agent("ann").start(job)
+            with pytest.raises(tallystick.Conflict, match="deleted agent"):
+                await run.result()
+            await TallystickSaver(client).adelete_thread("ann")
+            await run.retry()
+            assert await run.result() == [2]
+
+    deploy(sequence(lambda: charge(9)))
+    simulate(scenario)
