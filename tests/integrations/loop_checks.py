@@ -121,6 +121,46 @@ class LoopChecks:
         with pytest.raises(tallystick.Invalid, match="different key"):
             execute(both(None, None))
 
+    def test_loops_in_several_tasks_need_keys_although_they_do_not_overlap(self):
+        async def later():
+            await asyncio.sleep(100)
+            return await self.say("b")
+
+        with pytest.raises(tallystick.Invalid, match="in several tasks"):
+            execute(lambda _: asyncio.gather(self.say("a"), later()))
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("changed", [["new", "buy", "b"], ["b"]])
+    def test_a_loop_that_has_moved_is_refused_before_it_pays(self, changed):
+        versions = iter([["buy", "b"], changed])
+
+        async def body(_):
+            return [await self.say(text, asks=False) for text in next(versions)]
+
+        with pytest.raises(tallystick.Invalid, match="in another order"):
+            execute(body)
+        assert list(world.bank.values()) == [9, 9, -5]
+
+    def test_loops_keep_their_results_if_a_prompt_changes_or_one_with_a_key_is_inserted(self):
+        versions = iter([[("a", None), ("a", None)], [("new", 1), ("b", None), ("a", None)]])
+
+        async def body(_):
+            return [await self.say(text, key=key) for text, key in next(versions)]
+
+        assert execute(body) == ["done: new", "done: a", "done: a"]
+
+    def test_a_tool_that_appends_before_a_wait_does_so_once(self):
+        async def pay(amount: int) -> str:
+            await tallystick.current_run().agent.append(tallystick.ops.increment("/paid", amount))
+            await tallystick.current_run().agent.sleep(60)
+            return "paid"
+
+        async def body(agent):
+            await self.say("buy", pay=pay, asks=False)
+            return await agent.get_state()
+
+        assert execute(body) == {"paid": 18}
+
     def test_a_step_is_a_tool_without_its_key(self):
         @tallystick.step
         async def pay(amount: int, *, effect_key: str) -> str:

@@ -92,10 +92,11 @@ def workflow_log(store: WorkflowStore, name: str) -> AgentLog:
     return AgentLog(agent, agent._step_requests)  # noqa: SLF001 - the workflow must not see it as an attribute
 
 
-def _outside_steps(agent: Agent) -> tuple[Execution, Scope] | None:
+def _outside_steps(agent: Agent, *, or_in_tool: bool = False) -> tuple[Execution, Scope] | None:
     """Return the execution and its scope, if the caller is the code of this agent's workflow and no step."""
     scope = CURRENT.get()
-    if scope is None or scope.inside or (execution := execution_of(scope)) is None:
+    is_replayed = scope and (not scope.inside or (or_in_tool and scope.may_suspend and ":tool/" in scope.inside))
+    if scope is None or not is_replayed or (execution := execution_of(scope)) is None:
         return None
     return (execution, scope) if execution.agent == (agent.namespace, agent.name, agent.branch) else None
 
@@ -103,7 +104,9 @@ def _outside_steps(agent: Agent) -> tuple[Execution, Scope] | None:
 def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
     @functools.wraps(write)
     async def recorded(agent: WorkflowAgent, /, *args: object, **options: Any) -> object:
-        if (found := _outside_steps(agent)) is None:
+        # A framework's tool runs again after a wait, as the workflow does.
+        or_in_tool = write.__name__ in _WRITES and options.get("expected_seq") is None
+        if (found := _outside_steps(agent, or_in_tool=or_in_tool)) is None:
             return await write(agent, *args, **options)
         if options.get("expected_seq") is not None:
             raise Invalid(

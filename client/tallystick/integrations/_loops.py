@@ -8,34 +8,41 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from contextvars import copy_context
-from dataclasses import dataclass, replace
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeAlias, TypedDict, cast
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.identity import call_digest, call_name
+from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import ATTEMPTS, Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import step_function
 from tallystick.workflows.emit import emit, usage
+from tallystick.workflows.execution import execution_of
 
 Price: TypeAlias = Mapping[str, float] | Callable[[str, int, int], float]
 """The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars for one call
 from the model's name and those two counts."""
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
+HOOK_WARNING: Final = "hooks get the result of the tool {!r} as stored JSON or text, not as its object. Return JSON"
 
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
 
+TALLIES: Final[ContextVar[tuple[tuple[Any, Any], ...]]] = ContextVar("tallystick_tool_usage", default=())
+"""For each tool around the code, the usage of its agent, and what the tool's subagents have added to that."""
 SCOPES_WITH_LOOPS: Final[WeakSet[Scope]] = WeakSet()
 _open_loops: Final[set[tuple[Scope, str]]] = set()
+_series: Final[WeakKeyDictionary[Scope, dict[str, _Series]]] = WeakKeyDictionary()
 
 
 class StepOptions(TypedDict, total=False):
@@ -81,6 +88,8 @@ class Loop:
 
     name: str
     id: JSON
+    scope: Scope | None = None
+    _replies: Counter[str] = field(default_factory=Counter)
 
     async def call(
         self,
@@ -97,6 +106,8 @@ class Loop:
             may_suspend: a wait in `body` suspends the run, and `body` then runs again from its top.
         """
         outer = _scope()
+        if label == f"model/{self.name}":
+            self._replies[call_digest(label, outer.inside, {"loop": self.id, "place": place})] += 1
 
         async def attempt() -> Any:
             _scope().may_suspend = may_suspend and outer.may_suspend
@@ -117,6 +128,18 @@ class Loop:
             for start in range(0, len(text), _EMITTED_CHARS):
                 emit(text[start : start + _EMITTED_CHARS])
 
+    async def withdraw_text(self, *, only_last: bool) -> None:
+        """Remove rejected replies from the run's output. This is a step, so that a replay sends nothing."""
+
+        async def withdraw() -> None:
+            if execution := execution_of(scope := _scope()):
+                for digest, count in list(self._replies.items())[-1 if only_last else 0 :]:
+                    name = call_name(scope.run.name, f"model/{self.name}", digest, count)
+                    execution.control.output.begin_attempt(Scope(scope.run, name), 1)
+
+        if self._replies and FRAMEWORK_LOOPS.get()[:1] == (self,):
+            await self.call(f"withdraw/{self.name}", len(self._replies), withdraw, ONE_ATTEMPT)
+
     async def approve(self, place: JSON, tool: str, arguments: JSON) -> bool:
         """Ask a person whether a tool may be called. The step around the question ties its answer to this place."""
 
@@ -126,12 +149,39 @@ class Loop:
         return await self.call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True) is True
 
 
+class _Series:
+    """The loops of one agent in a scope that have no key. A note has the digest of each one's prompt."""
+
+    def __init__(self, scope: Scope, name: str, task: object) -> None:
+        self._name, self._task = name, ref(task)
+        self._stored: list[str] = []
+        while note := scope.run.replay.notes.get(BEGUN, digest_of([scope.id, name, len(self._stored) + 1])):
+            self._stored.append(note.value["prompt"])
+        self._unmatched = Counter(self._stored)
+
+    def add(self, scope: Scope, count: int, task: object, prompt: str) -> str:
+        """Take the next loop. Return why its count doesn't identify it, or "" if it does."""
+        is_in_hook = any(cast("Loop", each).scope is scope for each in FRAMEWORK_LOOPS.get())
+        if task is not self._task() and not is_in_hook:  # The frameworks make tasks for their hooks and guardrails.
+            return "in several tasks"
+        if self._stored[count - 1 : count] == [prompt]:
+            self._unmatched[prompt] -= 1
+        elif self._unmatched[prompt]:
+            return "in another order than before (a run that is already stored must stay without a key)"
+        elif count > len(self._stored):
+            scope.run.replay.notes.add(BEGUN, digest_of([scope.id, self._name, count]), {"prompt": prompt})
+        return ""
+
+
 @contextmanager
-def open_loop(name: str, key: str | int | None = None, how: str = "key=...") -> Iterator[Loop]:
+def open_loop(
+    name: str, key: str | int | None = None, how: str = "key=...", *, task: object = None, prompt: object = None
+) -> Iterator[Loop]:
     """Let the block be the next loop of the agent with this name, in the current run or step.
 
     Args:
         how: shows in errors how the adapter takes a key.
+        task: the one that runs the agent. With it, loops without a key must keep to one task and to their order.
 
     Raises:
         Invalid: a replay could take it for another loop, or it isn't on the event loop of the run.
@@ -141,12 +191,20 @@ def open_loop(name: str, key: str | int | None = None, how: str = "key=...") -> 
         raise Invalid(f"agent {name!r} is durable only in async code. Await it in a workflow that is an `async def`")
     digest = digest_of(["loop", name, key])
     if (overlaps := (scope, digest) in _open_loops) or (scope.asked_done and not key):
+        problem = "twice at the same time" if overlaps else "after a call of done()"
+    else:
+        count, problem = scope.counts.next(digest), ""
+        if task and not key:
+            if name not in (series := _series.setdefault(scope, {})):
+                series[name] = _Series(scope, name, task)
+            problem = series[name].add(scope, count, task, digest_of(repr(prompt)))
+    if problem:
         raise Invalid(
-            f"agent {name!r} is run {'twice at the same time' if overlaps else 'after a call of done()'}, so a replay "
-            f"could swap its results. Give each of its runs a different key, with {how}",
+            f"agent {name!r} is run {problem}, so a replay could swap its results. "
+            f"Give each of its runs a different key, with {how}",
             metadata={"field": "key", "loop": name},
         )
-    loop, around = Loop(name, [name, key, scope.counts.next(digest)]), FRAMEWORK_LOOPS.get()
+    loop, around = Loop(name, [name, key, count], scope), FRAMEWORK_LOOPS.get()
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))
     FRAMEWORK_LOOPS.set((*around, loop))

@@ -102,7 +102,7 @@ async def append(client: Client, name: str, operations: Sequence[Operation], key
         pass
 
 
-async def pop(client: Client, name: str) -> JSON:
+async def pop(client: Client, name: str, key: str | None = None) -> JSON:
     """Remove and return the newest item, or None. The write is refused if another writer came first."""
     parts, seq = await read_parts(client, name, "/items", "/count", "/blocks", last=1)
     if not parts.get("/items"):
@@ -114,7 +114,12 @@ async def pop(client: Client, name: str) -> JSON:
         path = pointer("items", parts["/count"] - 1)
         removal = [ops.delete(path + pointer(tag)), ops.delete(path), ops.increment("/count", -1)]
     item = await unpack(client, stored)  # before the removal, so that a failure loses nothing
-    await client.agent(name).append(*removal, expected_seq=seq)
+    try:
+        await client.agent(name).append(*removal, expected_seq=seq, idempotency_key=key)
+    except Refused as error:
+        if error.reason is not Reason.KEY_REUSED:
+            raise
+        return None
     return item
 
 

@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from tallystick.errors import Invalid
+from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.workflows.execution import execution_of
 
@@ -54,9 +55,12 @@ class CurrentRun:
         step with `once_per` be retried without asking a person.
 
         Raises:
-            Invalid: This is a run of a plain function, and the node is of version 0.3.0 or older.
+            Invalid: This is a run of a plain function, and the node is of version 0.3.0 or older. Or the caller is
+                a hook, a guardrail or an output function of a durable agent, and in no step.
         """
         scope = self._scope
+        if not scope.inside and FRAMEWORK_LOOPS.get():
+            raise Invalid("each replay repeats hooks and output functions, so they have no effect_key. Call a step")
         if scope.effect_key != "":
             return scope.effect_key
         if not scope.run.effect_seed:

@@ -276,3 +276,59 @@ def test_a_plain_function_gets_the_events():
         return events[-1].name
 
     assert execute(body) == "message_output_created"
+
+
+def test_a_replay_does_not_change_the_session_again():
+    async def body(agent):
+        session = TallystickSessions(agent.client).session("ann")
+        before = await session.get_items()
+        await session.clear_session()
+        await answer(bot(), session=session)
+        await session.add_items([{"role": "user", "content": text} for text in "ab"])
+        popped = await session.pop_item()
+        await agent.sleep(5)
+        return [before, popped["content"], len(await session.get_items())]
+
+    assert execute(body) == [[], "b", 3]
+
+
+def test_a_removal_that_is_repeated_with_its_key_takes_one_item():
+    async def program(_cluster, client):
+        session = TallystickSessions(client).session("ann")
+        await session.add_items([{"role": "user", "content": text} for text in "ab"])
+        await session._pop_item("key")
+        return await session._pop_item("key"), len(await session.get_items())
+
+    assert scenario.simulate(program) == (None, 1)
+
+
+def test_a_replay_counts_the_usage_of_subagents():
+    boss = Agent(name="boss", model=calling("clerk", {"input": "go"}), tools=[bot().as_tool("clerk", "Buys.")])
+    seen = []
+
+    async def body(_):
+        seen.append((await run_agent(boss, "go")).context_wrapper.usage.input_tokens)
+
+    execute(body)
+    assert seen == [scenario.INPUT_TOKENS] * 2
+
+
+def test_streamed_text_that_a_guardrail_rejects_leaves_the_output():
+    guardrail = agents.OutputGuardrail(lambda *_: agents.GuardrailFunctionOutput(None, tripwire_triggered=True))
+
+    async def body(_):
+        with pytest.raises(agents.OutputGuardrailTripwireTriggered):
+            await run_agent_streamed(bot().clone(output_guardrails=[guardrail]), "go")
+
+    execute(body)
+    assert not PROGRAM["output"]
+
+
+def test_hooks_that_get_text_for_an_object_cause_a_warning(caplog):
+    @function_tool
+    async def tags():
+        return {"new"}
+
+    agent = Agent(name="bot", model=calling("tags"), tools=[tags])
+    execute(lambda _: answer(agent, hooks=agents.RunHooks()))
+    assert "hooks get the result of the tool 'tags'" in caplog.text

@@ -4,6 +4,7 @@ import json
 from contextlib import asynccontextmanager
 
 import pytest
+from pydantic import BaseModel, Field
 from pydantic_ai import (
     Agent,
     ApprovalRequired,
@@ -15,6 +16,7 @@ from pydantic_ai import (
     Tool,
     ToolCallPart,
 )
+from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.conversation_store import ConversationConflict
 from pydantic_ai.exceptions import FallbackExceptionGroup, ModelHTTPError, ModelRateLimitError
 from pydantic_ai.models.fallback import FallbackModel
@@ -239,3 +241,54 @@ def test_a_tool_that_changes_the_dependencies_gets_a_warning(caplog):
 
     execute(body)
     assert "changed during the tool 'log_in'" in caplog.text
+
+
+def test_an_output_function_needs_a_step_for_its_effect(caplog):
+    async def pay(amount: int) -> str:
+        return await scenario.pay(amount + 1)
+
+    def ending_with(function):
+        return lambda _: answer(Agent("test", name="till", output_type=function, capabilities=[TallystickDurability()]))
+
+    async def double(amount: int) -> int:
+        return 2 * amount
+
+    with pytest.raises(tallystick.Invalid, match="no effect_key"):
+        execute(ending_with(pay))
+    execute(ending_with(tallystick.step(pay)))
+    assert list(world.begun.values()) == [1]
+    assert "repeats the output function" not in caplog.text
+    execute(ending_with(double))
+    assert "repeats the output function" in caplog.text
+
+
+def test_rejected_text_leaves_the_output():
+    async def write(messages, _info):
+        yield "bad" if len(messages) == 1 else "good"
+
+    agent = Agent(FunctionModel(stream_function=write), name="bot", capabilities=[TallystickDurability()])
+
+    @agent.output_validator
+    async def check(text: str) -> str:
+        if text == "bad":
+            raise ModelRetry("again")
+        return text
+
+    assert execute(lambda _: answer(agent)) == "".join(PROGRAM["output"]) == "good"
+
+
+def test_the_model_sees_aliases_and_hooks_get_a_warning(caplog):
+    class Order(BaseModel):
+        number: int = Field(serialization_alias="orderNumber")
+
+    class Hook(AbstractCapability):
+        async def after_tool_execute(self, _ctx, *, result, **_):
+            return result
+
+    async def find() -> Order:
+        return Order(number=7)
+
+    assert execute(lambda _: answer(caller_of(find))) == '{"find":{"orderNumber":7}}'
+    assert "hooks get" not in caplog.text
+    execute(lambda _: answer(Agent("test", name="bot", tools=[find], capabilities=[Hook(), TallystickDurability()])))
+    assert "hooks get the result of the tool 'find'" in caplog.text

@@ -21,7 +21,7 @@ from agents.tool import (
     set_function_tool_failure_error_function,
 )
 from agents.tool_context import ToolContext
-from agents.usage import deserialize_usage, serialize_usage
+from agents.usage import Usage, deserialize_usage, serialize_usage
 from openai.types.responses import Response, ResponseCompletedEvent
 from pydantic import TypeAdapter
 from pydantic_core import to_jsonable_python
@@ -29,7 +29,8 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
-from tallystick.integrations._loops import Loop, LoopOptions, checked_tool, unsupported
+from tallystick.integrations._loops import HOOK_WARNING, TALLIES, Loop, LoopOptions, checked_tool, unsupported
+from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.values import Suspended
 
 T = TypeVar("T")
@@ -51,7 +52,8 @@ class DurableCopies:
         self.loop: Final = loop
         self.options: Final = options
         self.has_started = False
-        self.has_guardrails = False
+        self.has_guardrails = self.has_hooks = False
+        self.usage: object = None
         self._held_text: list[str] = []
         self._verdicts: dict[str, list[dict[str, Any]]] = {}
         self._agents: dict[int, Agent[Any]] = {}
@@ -147,6 +149,7 @@ class DurableCopies:
 
         stored = await self.loop.call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
         self._replies += 1
+        _tally(self.usage, stored["usage"])
         for position, item in enumerate(stored["output"]):
             self._places[item.get("call_id") or item.get("id")] = [self._replies, position]
         output = Response.model_construct(output=stored["output"]).output  # As OpenAI's client, it validates nothing.
@@ -176,7 +179,7 @@ class DurableCopies:
         )
 
     async def _invoke(self, tool: FunctionTool, agent: Agent[Any], context: ToolContext[Any], arguments: str) -> object:
-        retry, failed = self.options.tool, 0
+        retry, failed, spent = self.options.tool, 0, None
         final_type: Any = agent.output_type
 
         async def on_error(context: Any, error: Exception) -> Any:
@@ -191,6 +194,14 @@ class DurableCopies:
             )
 
         async def attempt() -> object:
+            nonlocal spent
+            TALLIES.set((*(around := TALLIES.get()), (context.usage, spent := spent or Usage())))
+            try:
+                return await invoke() | ({"usage": serialize_usage(spent)} if spent.requests else {})
+            finally:
+                TALLIES.set(around)
+
+        async def invoke() -> dict[str, object]:
             watched = set_function_tool_failure_error_function(copy.copy(tool), on_error)
             with checked_tool(tool.name, context.context):
                 output = await invoke_function_tool(function_tool=watched, context=context, arguments=arguments)
@@ -198,6 +209,8 @@ class DurableCopies:
                 return {"final": to_jsonable_python(output)}
             is_for_code = tool.output_json_schema is not None or "programmatic" in (tool.allowed_callers or ())
             plain = to_jsonable_python(output) if is_for_code else _for_model(output)
+            if (self.has_hooks or agent.hooks or callable(agent.tool_use_behavior)) and repr(plain) != repr(output):
+                warn_once(HOOK_WARNING.format(tool.name))
             if not tool.tool_output_guardrails or repr(plain) == repr(output):
                 return {"output": plain}
             verdicts = await _judge(tool, agents.ToolOutputGuardrailData(context, agent, output))
@@ -206,6 +219,9 @@ class DurableCopies:
         place = self._places[context.tool_call_id]
         stored = await self._in_tool(self.loop.call(f"tool/{tool.name}", place, attempt, retry, may_suspend=True))
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
+        if "usage" in stored and spent is None:  # The replay has skipped the subagents.
+            context.usage.add(deserialize_usage(stored["usage"]))
+            _tally(context.usage, stored["usage"])
         if "final" in stored:
             return TypeAdapter(final_type or Any).validate_json(json.dumps(stored["final"]))
         return stored["output"]
@@ -238,6 +254,11 @@ class DurableCopies:
     async def _approve_hosted(self, request: agents.MCPToolApprovalRequest) -> agents.MCPToolApprovalFunctionResult:
         call = request.data
         return {"approve": await self.loop.approve(self._places[call.id], call.name, _parsed(call.arguments))}
+
+
+def _tally(usage: object, added: dict[str, Any]) -> None:
+    for tally in (tally for shared, tally in TALLIES.get() if shared is usage):
+        tally.add(deserialize_usage(added))
 
 
 async def _judge(tool: FunctionTool, data: agents.ToolOutputGuardrailData) -> list[JSON]:

@@ -10,6 +10,7 @@ from contextvars import ContextVar, copy_context
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
+import agents
 from agents import Agent, RunConfig, Runner, RunResult, RunResultStreaming, RunState, StreamEvent, TResponseInputItem
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 
@@ -44,7 +45,7 @@ async def run_agent(
             return (await run_agent(bot, text, session=sessions.session(agent.name))).final_output
 
     Args:
-        key: Distinguishes calls for one agent that overlap.
+        key: Distinguishes calls for one agent in several tasks.
         model_calls: The `attempts`, `retry_on`, `backoff` and `timeout_s` of a model call, as for `tallystick.step`.
         tool_calls: The same for a tool call, which gets one attempt by default.
         price: The dollars for a million `input_tokens` and `output_tokens`, as a dict. You can also pass a function
@@ -108,7 +109,11 @@ async def _run(
             stack.push_async_callback(options["run_config"].model_provider.aclose)
         if (session := options.get("session")) is not None:
             session = options["session"] = TurnSession(session, copies.loop, options.get("context"))
-        result = await run(copies.agent(agent), prompt, **options)
+        try:
+            result = await run(copies.agent(agent), prompt, **options)
+        except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered):
+            await copies.loop.withdraw_text(only_last=False)
+            raise
         await copies.release_text()
         if session is not None:
             await session.store()
@@ -126,9 +131,10 @@ def _durable(
         raise unsupported(agent.name, "a RunState, a sandbox or an input queue", "Call Runner.run in a step")
     if not isinstance(runner := get_default_agent_runner(), _SubagentRunner):
         set_default_agent_runner(_SubagentRunner(runner))
-    with open_loop(agent.name, key, "run_agent(..., key=...)") as loop:
+    with open_loop(agent.name, key, "run_agent(..., key=...)", task=asyncio.current_task(), prompt=prompt) as loop:
         copies = DurableCopies(loop, steps, around := _AROUND.get())
         copies.has_guardrails = bool(config.input_guardrails or config.output_guardrails)
+        copies.has_hooks, copies.usage = bool(options.get("hooks")), getattr(options.get("context"), "usage", None)
         provider = copies.provider(config.model_provider)
         options["run_config"] = replace(config, model=copies.model(config.model), model_provider=provider)
         _AROUND.set(copies)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Final, cast
@@ -22,6 +22,7 @@ from tallystick.integrations._attempts import read_and_write
 from tallystick.integrations._connection import Connected, Connection, Done, Store
 from tallystick.integrations._session_items import read_parts, tagged
 from tallystick.integrations._values import pack, unpack
+from tallystick.runs.scope import CURRENT, Scope
 
 _PAGE: Final = 1000
 _CUT: Final = "@_"  # only in a name that `quote` has cut
@@ -118,7 +119,7 @@ class TallystickSession:
     """A `Session` of the OpenAI Agents SDK, with a place for a paused run. Created by `TallystickSessions.session`.
 
     Every method may raise `Unavailable` (nothing happened), and a write `Undecided` (it may have been applied). As in
-    the SDK's own sessions, a write that is cancelled finishes first.
+    the SDK's own sessions, a write that is cancelled finishes first. A workflow's replay repeats no call about items.
 
     Attributes:
         agent_name: the agent that holds the session, for `tallystick agent` and `Client.agent`.
@@ -137,6 +138,8 @@ class TallystickSession:
         Args:
             limit: read only the newest ones, at most this many; None: the limit of `session_settings`, or all.
         """
+        if scope := _replayed_scope():
+            return list(await self._once(scope, "get_items", limit, lambda _: self.get_items(limit)))
         limit = resolve_session_limit(limit, self.session_settings)
         if limit is not None and limit <= 0:
             return []
@@ -153,7 +156,10 @@ class TallystickSession:
             Invalid: an item is not JSON, or there are too many for one call; 4,000 always fit.
             QuotaExceeded: the session has about 100,000 items above 64 KiB, or 100 GiB of smaller ones.
         """
-        if items:
+        if scope := _replayed_scope():
+            add = partial(self.add_items, items)
+            await self._once(scope, "add_items", repr(items), lambda key: add(idempotency_key=idempotency_key or key))
+        elif items:
             await await_session_mutation(self._connection.call(partial(self._add_items, items, idempotency_key)))
 
     async def pop_item(self) -> TResponseInputItem | None:
@@ -162,13 +168,17 @@ class TallystickSession:
         Raises:
             Conflict: other writers came first 100 times.
         """
-        return await await_session_mutation(
-            self._connection.call(lambda client: read_and_write(self.agent_name, partial(self._pop_item, client)))
-        )
+        if (scope := _replayed_scope()) is None:
+            return await self._pop_item(None)
+        last = await self.get_items(1)  # A removal that is repeated after a crash no longer finds its item.
+        return (await self._once(scope, "pop_item", None, self._pop_item) or last[0]) if last else None
 
     async def clear_session(self) -> None:
         """Delete the items, their history, and the run state."""
-        await await_session_mutation(self._connection.call(self._clear))
+        if scope := _replayed_scope():
+            await self._once(scope, "clear_session", None, lambda _: self.clear_session())
+        else:
+            await await_session_mutation(self._connection.call(self._clear))
 
     async def save_run_state(self, state: Mapping[str, Any]) -> None:
         """Store a paused run, in place of an earlier one.
@@ -208,8 +218,15 @@ class TallystickSession:
     async def _add_items(self, items: list[TResponseInputItem], key: str | None, client: Client) -> None:
         await _session_items.add(client, self.agent_name, items, await self._id_operations(client), key)
 
-    async def _pop_item(self, client: Client) -> TResponseInputItem | None:
-        return cast("TResponseInputItem | None", await _session_items.pop(client, self.agent_name))
+    async def _once(self, scope: Scope, method: str, given: str | int | None, call: Callable[[str], Any]) -> Any:
+        target = self.agent_name if method == "add_items" else None
+        return await scope.run.record(scope, f"session/{method}", [self.agent_name, given], call, target=target)
+
+    async def _pop_item(self, key: str | None) -> TResponseInputItem | None:
+        async def pop(client: Client) -> object:
+            return await read_and_write(self.agent_name, partial(_session_items.pop, client, self.agent_name, key))
+
+        return cast("TResponseInputItem | None", await await_session_mutation(self._connection.call(pop)))
 
     async def _clear(self, client: Client) -> None:
         with suppress(NotFound):
@@ -229,3 +246,9 @@ class TallystickSession:
         if remove:
             await client.agent(self.agent_name).append(ops.delete(pointer("run_state", tag)))
         return cast("dict[str, Any]", state)
+
+
+def _replayed_scope() -> Scope | None:
+    """Return the scope of the caller if that is a workflow's own code."""
+    scope = CURRENT.get()
+    return scope if scope and scope.run.workflow and not (scope.inside or scope.run.has_ended) else None

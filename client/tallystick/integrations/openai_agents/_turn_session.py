@@ -10,6 +10,7 @@ from agents.memory import resolve_session_limit
 
 from tallystick.integrations._loops import Loop
 from tallystick.integrations.openai_agents._sessions import TallystickSession
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import outside_runs
 from tallystick.workflows.current_run import current_run
@@ -64,6 +65,8 @@ class TurnSession:
                 await session.add_items(items, **self._options)
 
         await self._loop.call("session/add", None, add, RetryPolicy())
+        if items and not isinstance(session, TallystickSession) and not await self._read(1):
+            warn_once("a session has lost its turn. A replay repeats clear_session and pop_item, so put them in steps")
 
     async def _read(self, limit: int | None) -> list[TResponseInputItem]:
         with outside_runs():

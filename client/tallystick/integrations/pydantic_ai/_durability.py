@@ -7,18 +7,21 @@ from collections.abc import AsyncIterable, AsyncIterator, Mapping
 from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 from pydantic import TypeAdapter
 from pydantic_ai import AgentRunResult, ApprovalRequired, DeferredToolRequests, DeferredToolResults, RunContext
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import EventStreamHandler
-from pydantic_ai.exceptions import FallbackExceptionGroup
+from pydantic_ai.capabilities import Hooks
+from pydantic_ai.exceptions import FallbackExceptionGroup, UnexpectedModelBehavior
 from pydantic_ai.messages import (
     AgentStreamEvent,
     ModelResponse,
     PartDeltaEvent,
     PartStartEvent,
+    RetryFeedbackPart,
     TextPart,
     TextPartDelta,
 )
@@ -30,8 +33,10 @@ from pydantic_ai.toolsets import AbstractToolset
 from pydantic_ai.usage import RunUsage
 
 from tallystick._model.json import JSON
+from tallystick.integrations import _loops
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
 from tallystick.runs.current import CURRENT
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final
 from tallystick.workflows.current_run import current_run
 from tallystick.workflows.values import Suspended
@@ -39,6 +44,7 @@ from tallystick.workflows.values import Suspended
 _KEY: Final = "tallystick_key"
 _SPENT: Final = "tallystick_usage"
 _USAGE: Final = TypeAdapter(RunUsage)
+_adapter: Final[Any] = cache(TypeAdapter)
 
 
 class _AgentRun(NamedTuple):
@@ -48,14 +54,13 @@ class _AgentRun(NamedTuple):
 
 
 _RUNNING: Final[ContextVar[_AgentRun | None]] = ContextVar("tallystick_pydantic_ai_loop", default=None)
-_TALLIES: Final[ContextVar[tuple[tuple[RunUsage, RunUsage], ...]]] = ContextVar("tallystick_tool_usage", default=())
-"""For each tool around the code, the usage of its agent, and what the tool's subagents have added to that."""
+_CALLER: Final[ContextVar[object]] = ContextVar("tallystick_pydantic_ai_caller", default=None)
 
 
 class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     """In a workflow, store each model call and tool call of the agent, so that none is repeated.
 
-    An approval becomes a question to a person. Runs of one agent that overlap each need a key, as in
+    An approval becomes a question to a person. Runs of one agent in several tasks each need a key, as in
     `bot.run(text, metadata={"tallystick_key": ticket})`. Outside a run, this capability changes nothing.
 
     Example:
@@ -130,18 +135,29 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
 
         if self.in_durable_context:
             toolset.apply(check)
+            _CALLER.set(asyncio.current_task())  # `wrap_run` gets a task of its own.
         return super().get_wrapper_toolset(toolset)
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> AgentRunResult[Any]:
         if not self.in_durable_context:
             return await super().wrap_run(ctx, handler=handler)
         around, key = _RUNNING.get(), (ctx.metadata or {}).get(_KEY)
-        with open_loop(self.name, key, f'metadata={{"{_KEY}": ...}}') as loop:
+        with open_loop(self.name, key, f'metadata={{"{_KEY}": ...}}', task=_CALLER.get(), prompt=ctx.prompt) as loop:
             _RUNNING.set(_AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
             try:
                 return await super().wrap_run(ctx, handler=handler)
+            except UnexpectedModelBehavior:
+                await loop.withdraw_text(only_last=True)
+                raise
             finally:
                 _RUNNING.set(around)
+
+    async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:
+        calls = len(scope.asked) if (scope := CURRENT.get()) else 0
+        result = await handler(output)
+        if scope and output_context.has_function and len(scope.asked) == calls and not ctx.partial_output:
+            warn_once(f"a replay repeats the output function of agent {self.name!r}. Put any effect of it into a step")
+        return result
 
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
@@ -203,17 +219,19 @@ class _Step:
                 raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.
         elif isinstance(kind, durable.ModelRequestId):
             label = f"model/{self.name}"
+            if any(isinstance(part, RetryFeedbackPart) for last in ctx.messages[-1:] for part in last.parts):
+                await loop.withdraw_text(only_last=True)
         else:
             label = "agent/" + durable.JournalOperationNamer(self.name).operation_name(kind)
             if isinstance(kind, durable.CapabilityOperationId | durable.EventStreamHandlerId):  # They can have effects.
                 retry = self.options.tool
 
-        tallies, spent = _TALLIES.get(), None
+        tallies, spent = _loops.TALLIES.get(), None
 
         async def attempt() -> object:
             nonlocal spent
             spent = RunUsage()
-            _TALLIES.set((*tallies, (ctx.usage, spent)))
+            _loops.TALLIES.set((*tallies, (ctx.usage, spent)))
             try:
                 with durable.durable_unit_scope(), checked_tool(params.name, ctx.deps) if is_tool else nullcontext():
                     result = await self.operation.handler(params)
@@ -224,12 +242,16 @@ class _Step:
                     error.attempts = ()  # They can't be stored, and the agent would read them in a replay.
                 raise
             finally:
-                _TALLIES.set(tallies)
+                _loops.TALLIES.set(tallies)
             if isinstance(reply := getattr(result, "response", result), ModelResponse):
                 self.options.report(reply.model_name or "", reply.usage.input_tokens, reply.usage.output_tokens)
                 if isinstance(kind, durable.ModelRequestId) and not kind.streaming:
                     loop.emit(reply.text or "")
             dumped: Any = codec.dump(result)
+            if is_tool and "result" in dumped:  # The model sees aliases, which the codec drops.
+                dumped["result"] = _adapter(type(result)).dump_python(result, mode="json", by_alias=True)["result"]
+                if _has_tool_hooks(ctx) and repr(codec.load(dumped).result) != repr(result.result):
+                    warn_once(_loops.HOOK_WARNING.format(params.name))
             return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
 
         stored = await loop.call(label, place, attempt, retry, may_suspend=is_tool)
@@ -258,6 +280,11 @@ def _place(ctx: RunContext[Any], call_id: str | None) -> JSON:
         return ctx.run_step
     calls = next((each.tool_calls for each in reversed(ctx.messages) if isinstance(each, ModelResponse)), [])
     return [ctx.run_step, next((at for at, call in enumerate(calls) if call.tool_call_id == call_id), call_id)]
+
+
+def _has_tool_hooks(ctx: RunContext[Any]) -> bool:
+    hooks = [hook for each in ctx.capabilities.values() for hook in (each.after_tool_execute, each.wrap_tool_execute)]
+    return any(each.__module__ == Hooks.__module__ or not each.__module__.startswith("pydantic_ai.") for each in hooks)
 
 
 def _can_stream(model: object) -> bool:
