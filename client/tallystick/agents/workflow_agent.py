@@ -81,7 +81,9 @@ class WorkflowAgent(Agent):
     async def step(self, name: str, effect: Effect, *args: Any, **options: Any) -> JSON:
         if (found := _outside_steps(self)) is None:
             return await super().step(name, effect, *args, **options)
-        return await found[0].named_step(name, effect, lambda each: Agent.step(self, name, each, *args, **options))
+        return await found[0].named_step(
+            name, effect, lambda kept, each: Agent.step(self, kept, each, *args, **options)
+        )
 
 
 def workflow_log(store: WorkflowStore, name: str) -> AgentLog:

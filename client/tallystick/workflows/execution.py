@@ -29,7 +29,7 @@ from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClaimedLease
 from tallystick.leases.watchdog import WORKFLOW
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking
-from tallystick.runs.identity import NOTE, ONCE
+from tallystick.runs.identity import NAMED_STEP, NOTE, ONCE
 from tallystick.runs.log import AgentLog, EarlierStep
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.pitfalls import cleaned_up_while_waiting
@@ -268,7 +268,7 @@ class Execution:
 
         return cast("str", await recorded("agent.random_id", key, drawn))
 
-    async def named_step(self, name: str, effect: Effect, run: Callable[[Effect], Awaitable[JSON]]) -> JSON:
+    async def named_step(self, name: str, effect: Effect, run: Callable[[str, Effect], Awaitable[JSON]]) -> JSON:
         """Let `run` do what `Agent.step` does with an effect, as one of the run's calls."""
         check_text(step=name)
         caller = self._scope.caller()
@@ -281,12 +281,14 @@ class Execution:
             await self._step_output.flush(inner)
             return result
 
-        async def make(_call: Call) -> JSON:
+        async def make(call: Call) -> JSON:
             await self._replay.notes.write()
             with self.suspension.in_step(inner, is_thread=caller.is_thread), inner.entered():
-                return await run(functools.wraps(effect)(lambda *args, **kwargs: flushed(effect(*args, **kwargs))))
+                return await run(
+                    call.name, functools.wraps(effect)(lambda *args, **kwargs: flushed(effect(*args, **kwargs)))
+                )
 
-        return await self._replay.call(Call(caller, "agent.step", digest_of(["agent.step", name]), name), make)
+        return await self._replay.call(Call(caller, NAMED_STEP, digest_of([NAMED_STEP, name]), name, once_per=()), make)
 
     def check_other_agent(self, agent: str) -> None:
         """Refuse a wait for a run that is queued behind this one."""

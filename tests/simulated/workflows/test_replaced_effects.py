@@ -1,10 +1,13 @@
 """A call that takes the place of a stored effect is held or reported, and unchanged code raises no alarm."""
 
+import asyncio
+
 import pytest
 
 import tallystick
+from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
 from tallystick.runs import former_calls
-from tallystick.runs.identity import STEP_LABELS
+from tallystick.runs.identity import ONCE_PER, STEP_LABELS
 from tests.simulated.workflows.harness import has_status, simulated
 from tests.simulated.workflows.test_check_runs import checked, repeated, waiting
 from tests.simulated.workflows.test_deploys import (
@@ -152,3 +155,107 @@ async def test_new_steps_after_a_replay_are_not_searched_for_defaults(cluster, c
     await client.agent("a").send("end")
     monkeypatch.delattr(former_calls, "_defaults")
     assert await finished(client, run) == ["before", "go on", "after"]
+
+
+def redefined(change):
+    """Define a step as a new process would, which knows only one version of it."""
+    ONCE_PER.pop("lasting", None)
+    STEP_LABELS.discard("lasting")
+    return paying(**{"name": "lasting", "once_per": "order"} | (change if code.prompt == "new" else {}))
+
+
+async def charge():
+    bank.append(7)
+
+
+async def tool_of_renamed_agent(_):
+    with open_loop(code.prompt) as loop:
+        await loop.call(f"model/{loop.name}", 1, lambda: asyncio.sleep(0), ONE_ATTEMPT)
+        await loop.call("tool/charge", 1, charge, ONE_ATTEMPT)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        lambda _: redefined({"name": "lasting-renamed"})(7, "x"),
+        lambda _: redefined({"once_per": ["order", "text"]})(7, "x"),
+        lambda agent: agent.step(code.prompt, charge),
+        tool_of_renamed_agent,
+    ],
+)
+@simulated()
+async def test_an_effect_under_another_name_is_reported_and_held(cluster, client, body):
+    run = await before_deploy(client, body)
+    code.prompt = "old"
+    assert (await checked(client)).is_unchanged
+    code.prompt = "new"
+    assert "may be repeated" in str(await checked(client))
+    await kept(client, run)
+    assert len(bank) == 1
+
+
+@pytest.mark.parametrize("change", [{}, {"name": "lasting-renamed"}, {"once_per": ["order", "text"]}])
+@simulated()
+async def test_a_plain_run_warns_of_a_changed_once_per(cluster, client, caplog, change):
+    async def body(agent):
+        await redefined(change)(7 if change else code.prompt, "x")
+        return {"new": 1}[code.prompt]
+
+    with pytest.raises(KeyError):
+        await client.agent("a").run(body)
+    code.prompt = "new"
+    await client.agent("a").run(body)
+    assert ("twice" in caplog.text) == bool(change)
+
+
+async def with_added_fee(step):
+    return [await step(7, text) for text in (["price"] if code.prompt == "old" else ["fee", "price"])]
+
+
+@simulated()
+async def test_an_inserted_counted_effect_is_reported_and_held(cluster, client):
+    run = await before_deploy(client, lambda _: with_added_fee(paying(identified_by=())))
+    assert repeated(await checked(client)) == ["pay"]
+    async with client.worker(deployed, strict=True):
+        assert "the stored result of another" in (await is_held(run)).detail
+    assert len(bank) == 1
+
+
+@tallystick.step(identified_by="order")
+async def echo(order, text):
+    return text
+
+
+@pytest.mark.parametrize("step", [identified, echo])
+@simulated()
+async def test_equal_calls_find_their_results_by_their_other_arguments(cluster, client, step):
+    async def late(text):
+        await asyncio.sleep(0.2 * (text == code.prompt))
+        return await step(7, text)
+
+    run = await before_deploy(client, lambda _: asyncio.gather(late("old"), late("new")))
+    assert await finished(client, run) == ["old", "new"]
+    assert not (await run.info()).warnings
+
+
+@simulated()
+async def test_an_equal_call_that_got_the_result_of_another_is_reported(cluster, client):
+    run = await before_deploy(client, lambda _: with_added_fee(echo))
+    await finished(client, run)
+    assert "the stored result of another" in (await run.info()).warnings[0]
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+@simulated()
+async def test_keep_is_withdrawn_if_the_call_was_an_added_one(cluster, client, is_named):
+    def body(agent):
+        return with_added_fee((lambda _, text: agent.step(text, lambda: bank.append(7) or text)) if is_named else pay)
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        await run.resolve("keep")
+        assert "withdrawn" in (await is_held(run)).detail
+        await run.resolve("repeat")
+        assert await run.result(timeout_s=60) == ["fee", "price"]
+    assert len(bank) == 2
