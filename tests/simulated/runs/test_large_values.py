@@ -227,7 +227,7 @@ def test_the_log_says_so_if_retention_has_removed_the_first_arguments(caplog: py
     async def scenario(client: Client) -> None:
         service, agent = Service(), client.agent("a")
         await service.interrupt(agent, [chat(20), chat(21)])
-        await agent.compact(before=2)
+        await agent.compact(before=(await events(agent))[0].seq + 1)
         assert await service.repeated(agent, 1) == "changed"
         assert "with its present arguments" in caplog.text
 

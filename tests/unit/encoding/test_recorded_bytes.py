@@ -106,7 +106,7 @@ SAMPLES = [
     Fork(7, LOG, "c", 2, KEY, "me"),
     ForkTeam(7, "n", "team/", "c", 2, "b", KEY, "me", True),
     DeleteBranch(7, LOG, KEY, 2, 3, "me"),
-    TRANSACTION,
+    replace(TRANSACTION, for_run="token"),
     TakeTeamCheckpoint(7, "n", "cut", b"f" * 16, (LOG,), "team/", "b", (ContextCursor("c", b"x"),), b"{}", "me"),
     DeleteTeamCheckpoint(7, "n", "cut", 2, "me"),
     CreateContext(7, "n", "c", GUID, b"{}", b"seed", "me"),
