@@ -660,11 +660,10 @@ class Client:
         prefix: str = "",
         agent: str = "",
     ) -> AsyncGenerator[RunInfo, None]:
-        """Yield the runs of workflows, the newest first, without their arguments and results.
+        """Yield the runs of workflows, the newest first, without their arguments, results and errors.
 
         Example:
             async for run in client.runs(status="failed"):
-                print(run.id, run.error)
                 await client.agent(run.agent).get_run(run.id).retry()
 
         Args:

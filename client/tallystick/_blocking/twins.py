@@ -597,11 +597,10 @@ class SyncClient:
         prefix: str = "",
         agent: str = "",
     ) -> SyncIterator[RunInfo]:
-        """Yield the runs of workflows, the newest first, without their arguments and results.
+        """Yield the runs of workflows, the newest first, without their arguments, results and errors.
 
         Example:
             for run in client.runs(status="failed"):
-                print(run.id, run.error)
                 client.agent(run.agent).get_run(run.id).retry()
 
         Args:

@@ -30,7 +30,6 @@ from tallystick.runs.large_results import LargeResults
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.questions import Questions
 from tallystick.runs.retry import mark_final
-from tallystick.runs.step_values import StepError
 from tallystick.runs.stored_errors import rebuilt_error
 from tallystick.secrets.escaping import as_written, may_have_references
 from tallystick.v1 import common_pb2, workflow_pb2
@@ -316,14 +315,6 @@ class WorkflowStore:
             "step in between. Find out what ends them, and then call retry()"
         )
 
-    async def _with_error(self, info: RunInfo) -> RunInfo:
-        """Add the error to a listed run that has failed. The nodes leave it out of their pages, as it can be large."""
-        if info.status is RunStatus.FAILED:
-            with suppress(Refused):  # The run may be gone by now, or the caller may not read a large error.
-                if STATUSES[(run := (await self.get(info.agent, info.id)).run).status] is RunStatus.FAILED:
-                    return replace(info, error=str(StepError.of(await self.error(run))))
-        return info
-
     async def warnings(self, run: workflow_pb2.RunInfo) -> tuple[str, ...]:
         """Return the different warnings that the replays of a run have stored."""
         steps, prefix = self.calls.client.agent(run.agent).steps, f"{steps_name(run.token)}:{NOTE}{DIVERGED}:"
@@ -342,7 +333,7 @@ class WorkflowStore:
             async for page in pages:
                 for run in page.runs:
                     if not only_held or STATUSES[run.status] != RunStatus.WAITING or any(map(is_hold, run.questions)):
-                        yield await self._with_error(await self.info(run, page.now_unix_ms, is_paused=page.is_paused))
+                        yield await self.info(run, page.now_unix_ms, is_paused=page.is_paused)
 
     async def pages(
         self, prefix: str, agent: str, workflow: str, status: str | Iterable[str] | None

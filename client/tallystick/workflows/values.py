@@ -78,7 +78,7 @@ class RunInfo:
         recoveries: how often it has lost a worker.
         usage: the sums of `tallystick.usage`, with those of its children.
         steps_prefix: the prefix of its steps, for `Steps.list`.
-        arguments: `{"args": [...], "kwargs": {...}}`. `Client.runs` leaves out the arguments and the result.
+        arguments: `{"args": [...], "kwargs": {...}}`. `Client.runs` leaves out the arguments, result and error.
         result: the result of a run that is done.
         error: the class and message of the error of a run that has failed.
         warnings: say where a replay has repeated an effect or skipped a cleanup. `Client.runs` leaves them out.

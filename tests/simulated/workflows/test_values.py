@@ -124,7 +124,6 @@ async def test_a_strict_run_fails_before_its_code_begins(cluster, client):
             with pytest.raises(Invalid, match="'volumes' does not fit"):
                 await (await client.agent("a").start("count_volumes", volumes)).result()
     assert not happened
-    assert ["'volumes' does not fit" in run.error async for run in client.runs()] == [True, True]
 
 
 @pytest.mark.parametrize(

@@ -86,7 +86,7 @@ def _row(run: RunInfo) -> list[Text]:
         cell(run.status, _STYLES.get(run.status, "")),
         time_cell(run.created),
         cell("-") if run.ended is None else time_cell(run.ended),
-        cell(run.detail or run.error.partition("\n")[0][:200]),
+        cell(run.detail),
     ]
 
 
