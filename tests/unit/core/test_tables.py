@@ -16,7 +16,7 @@ from tallystick_node.storage.state.events import CHECKPOINT_REMAINS
 from tests.unit.encoding.test_recorded_bytes import SAMPLES
 
 VERSIONS = {
-    **dict.fromkeys(["Append", "PutChunks", "PutPayload"], (1, 8)),
+    **dict.fromkeys(["Append", "PutChunks", "PutPayload", "Transact"], (1, 8)),
     **dict.fromkeys(["SendMessage", "SetSchedule"], (7, 8)),
     "Checkpoint": (1, 8),
     "AcquireLease": (1, 2),
