@@ -91,6 +91,7 @@ class TestWithAnyNode:
 
         run(scenario)
 
+    @pytest.mark.slow(keep=1)
     def test_listing_with_states(self, monkeypatch):
         monkeypatch.setattr("tallystick_node.core.limits.PAGE_ITEMS", 500)
         monkeypatch.setattr("tallystick_node.storage.limits.PAGE_WORK_BYTES", 10_000)

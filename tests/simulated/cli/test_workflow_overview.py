@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+import pytest
+
 import tallystick
 from tallystick_node.storage import limits
 from tests.simulated.workflows.harness import has_status, killed_afterwards, note, simulated
@@ -35,6 +37,7 @@ async def summaries(client):
     return {each.name: (each.activity, each.stop_reason, each.error) for each in (await client.overview()).agents}
 
 
+@pytest.mark.slow
 @simulated()
 async def test_only_a_failed_run_stops_its_agent(cluster, client):
     idle = ("idle", None, None)
@@ -73,6 +76,7 @@ async def test_an_agent_whose_worker_died_is_stopped_until_another_continues(clu
     assert (await summaries(client))["a"] == ("idle", None, None)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_unended_runs_are_counted_in_batches(cluster, client, monkeypatch):
     monkeypatch.setattr(limits, "RUNS_COUNTED_AT_ONCE", 2)

@@ -166,6 +166,7 @@ def test_what_was_deleted_before_a_merge_was_undone_stays_deleted() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_branches_that_were_merged_into_each_other_at_once() -> None:
     async def scenario(client: Client) -> None:
         main, draft = await begin(client, {"a": 0, "b": 0, "n": 0, "gone": 1})
@@ -377,6 +378,7 @@ def test_a_branch_that_begins_inside_a_large_merge_has_half_of_it() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("mover", ["main", "draft"])
 def test_increments_go_to_items_that_moved_before_the_last_merge(mover: str) -> None:
     async def scenario(client: Client) -> None:

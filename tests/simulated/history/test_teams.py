@@ -103,6 +103,7 @@ def test_a_part_may_only_say_where_its_log_must_end() -> None:
     run(scenario)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("name", ["a", "still"])
 def test_a_roll_back_is_refused_when_one_goes_on_meanwhile(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """One that went on before, and one that was still where the cut has it."""

@@ -71,6 +71,7 @@ def test_a_retry_at_the_same_time_has_one_effect() -> None:
     run(scenario, nodes=3)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("deleted", ["alice", "bob"])
 def test_a_retry_after_an_agent_was_deleted_has_no_effect(deleted: str) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -165,6 +166,7 @@ async def forked_sum(client: Client, revision: Revision) -> int:
     return sum(state["n"] for state in states if isinstance(state, dict) and isinstance(state["n"], int))
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("version", [1, 2])
 def test_a_fork_at_any_revision_has_all_of_a_transaction_or_nothing(
     version: int, monkeypatch: pytest.MonkeyPatch
@@ -189,6 +191,7 @@ def test_a_fork_at_any_revision_has_all_of_a_transaction_or_nothing(
     run(scenario)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("deleted", ["a", "b", "c"])
 def test_a_fork_has_all_that_is_left_of_a_transaction(deleted: str) -> None:
     async def scenario(cluster: SimCluster) -> None:

@@ -70,6 +70,7 @@ def test_a_fault_lasts_for_its_time_or_until_the_block_ends_even_by_an_error(cal
     run(scenario)
 
 
+@pytest.mark.slow
 def test_failed_requests_end_with_the_block():
     async def scenario(cluster):
         async with cluster.connect(timeout_s=1) as client:
@@ -158,6 +159,7 @@ def test_an_error_of_a_fault_is_raised_at_the_end_but_hides_no_other():
     run(scenario)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("make", "text"),
     [

@@ -193,6 +193,7 @@ def test_a_failure_that_does_not_repeat_is_not_shrunk():
     assert "check_repeatable(scenario, 0)" in str(found_in(scenario, 1, cluster=ONE_NODE))
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("blocks", "seeds", "text"),
     [(0, 1, "0 blocks"), (2, 1, "2 blocks"), (1, 2, "no fault began"), (1, 0, "no fault began")],
@@ -270,6 +271,7 @@ def test_runs_part_at_their_end_if_only_one_fails():
         check_repeatable(scenario, cluster=ONE_NODE)
 
 
+@pytest.mark.slow
 def test_an_error_that_repeats_passes_through_and_steps_have_a_limit(monkeypatch):
     with pytest.raises(KeyError):
         check_repeatable(fails_before_the_block, cluster=ONE_NODE)

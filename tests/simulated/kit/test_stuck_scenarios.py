@@ -48,6 +48,7 @@ def test_a_scenario_that_waits_for_ever_says_where(limit, seconds):
     assert "consensus" not in others
 
 
+@pytest.mark.slow
 def test_renewing_a_lease_does_not_extend_the_limit():
     async def scenario(cluster):
         async with cluster.connect() as client, client.agent("worker").lease(ttl_s=3600):

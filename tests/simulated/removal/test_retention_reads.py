@@ -71,6 +71,7 @@ async def found_from(client: Client, agent: str | None, after: Revision, upto: R
     raise AssertionError("a watch has no end")
 
 
+@pytest.mark.slow
 def test_a_read_of_what_went_says_where_what_is_kept_begins() -> None:
     async def scenario(cluster: SimCluster, client: Client) -> None:
         agent = client.agent("ann")

@@ -417,6 +417,7 @@ def test_a_slow_archive_stalls_nobody_and_is_waited_for(tmp_path: Path) -> None:
     simulated(scenario, tmp_path)
 
 
+@pytest.mark.slow
 def test_runs_that_nobody_waits_for_go_on_and_are_bounded(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster, client: Client) -> None:
         name = "a" * (RUNS_ASKED + 2)

@@ -66,6 +66,7 @@ def test_an_erasure_leaves_nothing_of_runs_messages_and_schedules(is_deleted):
     play_without_collection(scenario)
 
 
+@pytest.mark.slow
 def test_an_erasure_removes_the_payloads_of_runs_that_were_removed_before():
     async def scenario(cluster, client):
         agent = client.agent("a")
@@ -205,6 +206,7 @@ async def reading(agent):
     return seen
 
 
+@pytest.mark.slow
 def test_only_an_unended_run_holds_retention_back():
     async def scenario(cluster, client):
         agent = client.agent("a")

@@ -109,6 +109,7 @@ def test_the_lease_is_released(use: Use, times: int) -> None:
     at_each_point(use, is_free, times=times)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("times", [1, 4])
 def test_a_pause_ends(times: int) -> None:
     async def use(client: Client, name: str, mark: Mark) -> None:
@@ -273,6 +274,7 @@ def test_a_late_release_does_not_end_the_next_lease_of_the_same_holder() -> None
     run(scenario)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("turns", [0, 8])
 def test_a_write_that_outlasts_its_run_does_not_acquire_the_lease_again(turns: int) -> None:
     async def scenario(cluster: SimCluster) -> None:

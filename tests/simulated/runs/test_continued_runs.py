@@ -171,6 +171,7 @@ def test_all_failures_of_one_gather_are_tried_again_together(world, has_cleanup)
     assert world.effects[has_cleanup:] == ["bad0", "bad1", "bad2", "bad3"]
 
 
+@pytest.mark.slow
 def test_a_group_of_failures_forgets_no_other(world):
     async def batch(agent):
         try:
@@ -291,6 +292,7 @@ def test_an_answer_that_does_not_fit_is_asked_for_again(world):
     assert world.effects == ["raw", False]
 
 
+@pytest.mark.slow
 def test_giving_up_in_a_step_asks_nobody_later(world):
     @step(name="sms", once_per="number", attempts=3)
     async def sms(number):
@@ -306,6 +308,7 @@ def test_giving_up_in_a_step_asks_nobody_later(world):
     assert world.effects == ["7", "7"]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("first_end", [GiveUp(ValueError()), ConnectionError()])
 def test_new_arguments_get_their_turn_if_a_step_gives_up_on_the_old_ones(world, first_end):
     @step(name="mail", once_per="to", attempts=1)

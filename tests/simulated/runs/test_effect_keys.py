@@ -46,6 +46,7 @@ def test_a_step_pays_once_on_all_branches_and_after_a_merge() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_another_step_agent_life_or_cluster_has_another_key() -> None:
     async def scenario(cluster: SimCluster) -> list[str]:
         async with cluster.connect() as client, cluster.connect("elsewhere") as other:

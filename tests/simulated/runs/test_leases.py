@@ -139,6 +139,7 @@ def test_a_holder_that_lives_keeps_it_through_a_failover(seed: int) -> None:
     run(scenario, seed=seed)
 
 
+@pytest.mark.slow
 def test_a_new_leader_ends_the_lease_of_a_holder_that_is_gone() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client, client.agent("worker").lease(ttl_s=TTL_S) as lease:
@@ -176,6 +177,7 @@ def test_without_a_majority_a_lease_is_lost_by_ones_own_clock() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_what_is_seen_of_leases() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(actor="one") as client:
@@ -284,6 +286,7 @@ def test_an_end_between_the_refusal_and_the_watch_is_not_missed(monkeypatch: pyt
     run(scenario)
 
 
+@pytest.mark.slow
 def test_an_answer_that_comes_too_late_is_asked_for_again() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(timeout_s=60.0) as client:

@@ -122,6 +122,7 @@ def test_a_repeated_deletion_keeps_a_later_team_checkpoint() -> None:
     run(scenario)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("before", "version", "expected"), [("", 0, "AZ"), ("", 1, "AZ"), ("A", 0, "AZ"), ("AB", 0, "ABAZ")]
 )

@@ -225,6 +225,7 @@ class Booking(BaseModel):
     note: str = ""
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("schema", "good", "bad"),
     [
@@ -373,6 +374,7 @@ def test_a_log_that_holds_no_question_hides_no_other() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_node_older", [False, True])
 def test_a_listing_by_prefix_reads_only_the_questions_of_those_agents(monkeypatch, is_node_older) -> None:
     async def scenario(client: Client) -> None:

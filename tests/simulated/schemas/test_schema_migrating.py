@@ -100,6 +100,7 @@ def test_what_goes_wrong_with_one_agent_is_told_and_the_others_go_on() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_agents_of_a_longer_prefix_and_branches_are_left_alone_unless_asked_for() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as plain, cluster.connect(schemas=[BY_NUMBER]) as client:

@@ -25,6 +25,7 @@ async def waiting_at_once(agent):
         raise
 
 
+@pytest.mark.slow
 @simulated()
 async def test_cleanup_runs_though_nothing_was_kept_and_its_message_does_not_replace_the_cancel(cluster, client):
     async with client.worker(waiting_at_once):

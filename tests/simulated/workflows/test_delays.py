@@ -32,6 +32,7 @@ async def rate_limited(agent, hangs_at=0, is_once=False):
         raise
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_once", [False, True])
 @simulated()
 async def test_each_worker_keeps_the_pause_and_the_count(cluster, client, is_once):
@@ -48,6 +49,7 @@ async def test_each_worker_keeps_the_pause_and_the_count(cluster, client, is_onc
     assert happened == ["call"] * 3
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_retry_has_new_attempts_and_a_cancel_ends_their_pause(cluster, client):
     async with client.worker(rate_limited):

@@ -30,6 +30,7 @@ async def reply(agent, how):
         raise
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("how", ["timeout", "wait_for"])
 @simulated()
 async def test_the_time_limit_in_a_step_is_the_same_error_in_a_replay(cluster, client, how):
@@ -99,6 +100,7 @@ async def careful(agent, how):
     await agent.sleep(60)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("how", ERRORS)
 @simulated()
 async def test_an_unusual_error_of_a_step_is_caught_in_each_execution(cluster, client, how):

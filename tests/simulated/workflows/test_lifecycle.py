@@ -303,6 +303,7 @@ async def meets_a_foreign_cancel(agent, suppresses, is_parallel):
     await agent.receive()
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_parallel", [False, True])
 @pytest.mark.parametrize("suppresses", [False, True])
 @simulated()

@@ -63,6 +63,7 @@ async def committee(agent):
     return [first.result(), second, *await asyncio.gather(agent.ask("Third?"), agent.receive())]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_questions_in_tasks_suspend_the_run_and_get_their_answers(cluster, client):
     async with client.worker(committee):

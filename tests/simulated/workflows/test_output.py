@@ -103,6 +103,7 @@ async def flood(agent, size, times):
         await tallystick.emit("x" * size)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_output_has_limits_that_the_code_sees(cluster, client, monkeypatch):
     assert (output.RUN_OUTPUT_BYTES, output.BATCHES) == (limits.RUN_OUTPUT_BYTES, limits.OUTPUT_BATCHES)

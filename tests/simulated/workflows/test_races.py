@@ -163,6 +163,7 @@ async def test_a_receive_that_loses_after_it_took_a_message_gives_it_back(
     assert await replayed(client, lambda agent: agent.receive(timeout_s=0)) == (None if receives_again else "hello")
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_question_that_has_lost_is_not_asked_twice(cluster, client):
     async def program(agent):

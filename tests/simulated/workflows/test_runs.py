@@ -274,6 +274,7 @@ async def overlapping(agent):
     await agent.append(ops.increment("/n", 1))
 
 
+@pytest.mark.slow
 @simulated(nodes=3)
 async def test_a_worker_that_has_lost_its_lease_writes_nothing(cluster, client):
     agent = client.agent("a")

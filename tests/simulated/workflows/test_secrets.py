@@ -84,6 +84,7 @@ async def test_text_stays_as_it_was_written_whoever_has_sources(cluster, client,
     assert happened == [TEXT]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("padding", ["", "x" * 300_000], ids=["small", "payload"])
 @simulated()
 async def test_the_text_of_a_schedule_and_of_an_error_stays_text(cluster, client, padding):

@@ -399,6 +399,7 @@ async def greeter(agent):
     return greeted
 
 
+@pytest.mark.slow
 @simulated()
 async def test_done_answers_as_it_did_in_the_first_execution(cluster, client):
     assert [await client.agent("a").run(greeter) for _ in range(2)] == [["ann", "bob"], []]

@@ -129,6 +129,7 @@ def test_a_plain_backup_and_a_plain_folder_become_encrypted_folders(made, tmp_pa
         cli("verify", "folder", tmp_path / name, f"--recovery-key={made.keys.private}")
 
 
+@pytest.mark.slow
 def test_a_store_gets_the_key_of_the_environment(made, tmp_path):
     env = {"TALLYSTICK_STORE_KEY": (made.other.folder / "master.key").read_text()}
     words = ("restore", made.encrypted, "--store", tmp_path / "store", f"--backup-key={made.keys.setting}")
@@ -164,6 +165,7 @@ def test_a_missing_or_wrong_key_is_no_damage_and_changes_nothing(made, tmp_path)
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 def test_dev_refuses_an_encrypted_backup(made, tmp_path):
     with pytest.raises(CliError, match="would be plain") as refused:
         restore_nodes(made.encrypted, plan(1, tmp_path, 20000), "dev")

@@ -52,6 +52,7 @@ async def relayed(relay: Relay) -> AsyncIterator[Incoming]:
         yield b
 
 
+@pytest.mark.slow
 async def test_a_connection_that_ends_within_a_frame_ends_the_link_and_the_next_one_begins_anew() -> None:
     relay, recorder = Relay(), Recorder()
     async with relayed(relay) as b, linked(local("a"), {"b": b.endpoint}, recorder) as links:

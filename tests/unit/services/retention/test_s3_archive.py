@@ -67,6 +67,7 @@ async def test_a_store_that_does_not_answer_is_said() -> None:
         await S3Archive(location).has(NAME)
 
 
+@pytest.mark.slow
 async def test_credentials_that_are_missing_are_said(store: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")

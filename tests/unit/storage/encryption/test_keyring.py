@@ -58,6 +58,7 @@ def test_errors_do_not_show_what_may_be_a_key(setting):
     assert "horse" not in str(error.value)
 
 
+@pytest.mark.slow
 def test_the_master_key_and_the_recovery_key_each_open_it(path, master, recovery_files):
     private, public = recovery_files
     keyring = written(path, [master, read_public_half(public)])

@@ -466,6 +466,7 @@ def _is_subsequence(found: Sequence[object], wanted: Sequence[object]) -> bool:
     return all(item in rest for item in found)
 
 
+@pytest.mark.slow
 def test_a_damaged_copy_is_not_staged(sound: dict[str, Sound], tmp_path: Path) -> None:
     """`stage` refuses what `verify` does: see below."""
     path, data = tmp_path / f"{INCOMING_PREFIX}1", sound["agents"].data
