@@ -48,6 +48,7 @@ async def test_a_stopped_turn_loses_no_refund(tmp_path, monkeypatch, is_example)
     (tmp_path / "page.html").touch()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TALLYSTICK_ENDPOINTS", "./chats")
+    monkeypatch.setattr("tallystick.runs.step_function._names", {})  # Other tests have a step named refund too.
     keys = []
 
     async def bank(key):

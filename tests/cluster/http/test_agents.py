@@ -131,7 +131,7 @@ async def test_an_unclear_body_is_refused(http, client, body, reason):
 
 
 async def test_a_large_body_is_refused_with_or_without_its_length(http, monkeypatch):
-    monkeypatch.setattr(limits, "BODY_BYTES", 100)
+    monkeypatch.setattr("tallystick.http.auth.Auth.max_body_bytes", 100)
 
     async def chunks():
         for part in (b'{"kind": "a", "payload": "', b"x" * 100, b'"}'):
