@@ -7,7 +7,7 @@ import pytest
 from agents.memory import Session, SessionSettings
 
 from tallystick import Agent, Conflict, Invalid, ops, quote
-from tallystick.integrations import _attempts, _session_items, openai_agents
+from tallystick.integrations import _attempts, _session_items
 from tallystick.integrations.openai_agents import TallystickSessions
 
 
@@ -156,7 +156,7 @@ async def test_items_that_changed_meanwhile_do_not_move_to_a_block(session, twin
 
 
 async def test_sessions_are_listed_with_their_whole_ids(sessions, client, monkeypatch):
-    monkeypatch.setattr(openai_agents, "_PAGE", 2)
+    monkeypatch.setattr("tallystick.integrations.openai_agents._sessions._PAGE", 2)
     ids = ["", "ann@example.org", "a/b", "tenant:" + "é" * 40, "\ud83d" * 100]
     for each in ids:
         await sessions.session(each).add_items(said(1))

@@ -170,7 +170,8 @@ class GraphTasks(BaseCallbackHandler):
             self._displaced.add(before)
             warn_once(f"{task.label} gives a subgraph another input than before, but gets the result for the old one")
 
-    def on_chain_start(self, _serialized: Any, inputs: Any, *, run_id: UUID, **event: Any) -> None:
+    def on_chain_start(self, *args: Any, run_id: UUID, **event: Any) -> None:
+        _serialized, inputs = args
         _LAST_INPUT.set([event.get("name"), inputs])
         parent, outer = self._caller(event)
         if (metadata := event.get("metadata") or {}).get(_NS, parent.ns) == parent.ns:
