@@ -82,6 +82,7 @@ nav:
           - guides/testing-histories.md
   - Frameworks:
       - integrations/README.md
+      - Durable agents: integrations/durable-loops.md
       - LangGraph:
           - integrations/langgraph.md
           - integrations/langgraph-store.md
