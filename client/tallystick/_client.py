@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
+from datetime import datetime, timedelta
 from functools import cached_property
 from pathlib import Path
 from types import TracebackType
@@ -659,19 +660,26 @@ class Client:
         workflow: Workflow[Any] | str = "",
         prefix: str = "",
         agent: str = "",
+        since: datetime | timedelta | None = None,
+        until: datetime | timedelta | None = None,
+        errors: bool = False,
     ) -> AsyncGenerator[RunInfo, None]:
-        """Yield the runs of workflows, the newest first, without their arguments, results and errors.
+        """Yield the runs of workflows, the newest first, without their arguments and results.
 
         Example:
-            async for run in client.runs(status="failed"):
+            async for run in client.runs(status="failed", since=timedelta(hours=1)):
                 await client.agent(run.agent).get_run(run.id).retry()
 
         Args:
             status: one or several of "queued", "running", "waiting", "done", "failed" and "cancelled". "held" selects
                 the waiting runs that need `RunHandle.resolve`.
             prefix, agent: only those of the agents whose names begin with this, or of the agent with this name.
+            since, until: only the runs that ended in this period, and the open runs that were created in it. A
+                `timedelta` counts back from now. The period includes `since` and excludes `until`.
+            errors: also read `RunInfo.error` for the runs that have failed.
         """
-        return self._workflows.runs(prefix, agent, workflow if isinstance(workflow, str) else workflow.name, status)
+        name = workflow if isinstance(workflow, str) else workflow.name
+        return self._workflows.runs(prefix, agent, name, status, since, until, errors=errors)
 
     async def check_runs(
         self,

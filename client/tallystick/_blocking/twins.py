@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, tzinfo
+from datetime import datetime, timedelta, tzinfo
 from os import PathLike
 from pathlib import Path
 from types import TracebackType
@@ -596,20 +596,29 @@ class SyncClient:
         workflow: Workflow[Any] | str = "",
         prefix: str = "",
         agent: str = "",
+        since: datetime | timedelta | None = None,
+        until: datetime | timedelta | None = None,
+        errors: bool = False,
     ) -> SyncIterator[RunInfo]:
-        """Yield the runs of workflows, the newest first, without their arguments, results and errors.
+        """Yield the runs of workflows, the newest first, without their arguments and results.
 
         Example:
-            for run in client.runs(status="failed"):
+            for run in client.runs(status="failed", since=timedelta(hours=1)):
                 client.agent(run.agent).get_run(run.id).retry()
 
         Args:
             status: one or several of "queued", "running", "waiting", "done", "failed" and "cancelled". "held" selects
                 the waiting runs that need `RunHandle.resolve`.
             prefix, agent: only those of the agents whose names begin with this, or of the agent with this name.
+            since, until: only the runs that ended in this period, and the open runs that were created in it. A
+                `timedelta` counts back from now. The period includes `since` and excludes `until`.
+            errors: also read `RunInfo.error` for the runs that have failed.
         """
         return SyncIterator(
-            self._portal, self._inner.runs(status=status, workflow=workflow, prefix=prefix, agent=agent)
+            self._portal,
+            self._inner.runs(
+                status=status, workflow=workflow, prefix=prefix, agent=agent, since=since, until=until, errors=errors
+            ),
         )
 
     def check_runs(

@@ -525,6 +525,8 @@ class ListRunsRequest(_message.Message):
     STATUSES_FIELD_NUMBER: _builtins.int
     BELOW_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     agent: _builtins.str
@@ -534,6 +536,12 @@ class ListRunsRequest(_message.Message):
     """`next_below` of the previous page"""
     limit: _builtins.int
     """of the runs that are looked at, so a page can have fewer"""
+    since_unix_ms: _builtins.int
+    """The time of a run is its end, or its creation while it is open. Nodes before 0.4.0 ignore these two fields.
+    only runs of this time or later
+    """
+    until_unix_ms: _builtins.int
+    """only runs before this time; 0: no limit"""
     @_builtins.property
     def statuses(self) -> _containers.RepeatedScalarFieldContainer[Global___RunStatus.ValueType]: ...
     def __init__(
@@ -546,10 +554,12 @@ class ListRunsRequest(_message.Message):
         statuses: _abc.Iterable[Global___RunStatus.ValueType] | None = ...,
         below: _builtins.int = ...,
         limit: _builtins.int = ...,
+        since_unix_ms: _builtins.int = ...,
+        until_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "below", b"below", "limit", b"limit", "namespace", b"namespace", "prefix", b"prefix", "statuses", b"statuses", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "below", b"below", "limit", b"limit", "namespace", b"namespace", "prefix", b"prefix", "since_unix_ms", b"since_unix_ms", "statuses", b"statuses", "until_unix_ms", b"until_unix_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

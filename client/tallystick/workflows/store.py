@@ -324,19 +324,47 @@ class WorkflowStore:
         return tuple({str(note["warning"]): None for note in notes if isinstance(note, dict) and "warning" in note})
 
     async def runs(
-        self, prefix: str, agent: str, workflow: str, status: str | Iterable[str] | None
+        self,
+        prefix: str,
+        agent: str,
+        workflow: str,
+        status: str | Iterable[str] | None,
+        since: datetime | timedelta | None = None,
+        until: datetime | timedelta | None = None,
+        *,
+        errors: bool = False,
     ) -> AsyncGenerator[RunInfo, None]:
         """Yield runs, the newest first. See `Client.runs`."""
         wanted = _status_names(status)
         only_held = _HELD in wanted and RunStatus.WAITING not in wanted
-        async with aclosing(self.pages(prefix, agent, workflow, wanted)) as pages:
+        async with aclosing(self.pages(prefix, agent, workflow, wanted, since, until)) as pages:
             async for page in pages:
+                texts = await self.error_texts(page.runs) if errors else {}
                 for run in page.runs:
                     if not only_held or STATUSES[run.status] != RunStatus.WAITING or any(map(is_hold, run.questions)):
-                        yield await self.info(run, page.now_unix_ms, is_paused=page.is_paused)
+                        info = await self.info(run, page.now_unix_ms, is_paused=page.is_paused)
+                        yield replace(info, error=texts[run.number]) if run.number in texts else info
+
+    async def error_texts(self, runs: Iterable[workflow_pb2.RunInfo]) -> dict[int, str]:
+        """Return `RunInfo.error` for those of the listed runs that have failed, by their numbers."""
+        texts, failed = {}, workflow_pb2.RUN_STATUS_FAILED
+        async for run in self.get_many([(each.agent, each.id) for each in runs if each.status == failed]):
+            if run is not None and run.status == failed:
+                try:
+                    error = await self.error(run)
+                    texts[run.number] = f"{type(error).__name__}: {error}"
+                except Refused as refusal:  # A large error is a payload, which the caller may have no right to read.
+                    texts[run.number] = f"its error cannot be read: {refusal}"
+        return texts
 
     async def pages(
-        self, prefix: str, agent: str, workflow: str, status: str | Iterable[str] | None
+        self,
+        prefix: str,
+        agent: str,
+        workflow: str,
+        status: str | Iterable[str] | None,
+        since: datetime | timedelta | None = None,
+        until: datetime | timedelta | None = None,
     ) -> AsyncGenerator[workflow_pb2.ListRunsResponse, None]:
         check_text(prefix=prefix, agent=agent, workflow=workflow)
         request = workflow_pb2.ListRunsRequest(
@@ -349,6 +377,13 @@ class WorkflowStore:
         )
         while True:
             page = await self.read(lambda stub: stub.ListRuns, request)
+            if not request.below:  # A `timedelta` counts back from cluster time, which only this answer tells.
+                request.since_unix_ms = _past_unix_ms("since", since, page.now_unix_ms)
+                request.until_unix_ms = _past_unix_ms("until", until, page.now_unix_ms)
+            first, end = request.since_unix_ms, request.until_unix_ms or math.inf
+            for index, run in reversed(list(enumerate(page.runs))):  # Older nodes ignore the times on every page.
+                if not first <= (run.ended_unix_ms or run.created_unix_ms) < end:
+                    del page.runs[index]
             yield page
             if not page.next_below:
                 return
@@ -421,6 +456,17 @@ def unix_ms_of(field: str, time: datetime) -> int:
     if time.utcoffset() is None:
         raise Invalid(f"{field} needs a time zone, since workers may be in another one", metadata={"field": field})
     return max(1, math.ceil(time.timestamp() * 1000))
+
+
+def _past_unix_ms(field: str, time: datetime | timedelta | None, now_unix_ms: int) -> int:
+    if time is None:
+        return 0
+    if isinstance(time, datetime) and time.utcoffset() is not None:
+        return unix_ms_of(field, time)
+    if isinstance(time, timedelta) and time >= timedelta(0):
+        return max(1, now_unix_ms - milliseconds(field, time))
+    text = f"{field} must be a datetime with a time zone, or a positive timedelta that counts back from now"
+    raise Invalid(text, metadata={"field": field})
 
 
 def _warn_of_later_writes(retried: workflow_pb2.RunResponse) -> None:

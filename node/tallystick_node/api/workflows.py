@@ -133,7 +133,8 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
     async def ListRuns(self, request: pb.ListRunsRequest, context: Context) -> pb.ListRunsResponse:
         checks.check_name("namespace", request.namespace)
         statuses = [_member(RunStatus, each) for each in request.statuses]
-        wanted = RunFilter(request.namespace, request.prefix, request.agent, request.workflow, statuses)
+        times = min(request.since_unix_ms, MAX_INTEGER), min(request.until_unix_ms, MAX_INTEGER)
+        wanted = RunFilter(request.namespace, request.prefix, request.agent, request.workflow, statuses, *times)
         limit, below = page_items("limit", request.limit), min(request.below, MAX_INTEGER)
         await self._log.catch_up(calls.timeout_s(context))
         found, next_below = self._read(lambda: self._rows.listed(wanted, below, limit))

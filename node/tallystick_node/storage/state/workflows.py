@@ -156,6 +156,8 @@ class RunFilter(NamedTuple):
     agent: str = ""
     workflow: str = ""
     statuses: Sequence[int] = ()
+    since_unix_ms: int = 0
+    until_unix_ms: int = 0
 
 
 class SqlWorkflowTables:
@@ -431,6 +433,10 @@ class SqlWorkflowTables:
         values = (wanted.namespace, first, end, wanted.workflow, below or MAX_INTEGER)
         is_own, newest = "agent >= ?2 AND agent < ?3", "number < ?5 ORDER BY number DESC"
         matches = f"{is_own} AND ?4 IN ('', workflow) AND +status IN ({', '.join(map(str, statuses))})"
+        period = f"BETWEEN {wanted.since_unix_ms:d} AND {(wanted.until_unix_ms or MAX_INTEGER) - 1:d}"
+        if has_period := wanted.since_unix_ms or wanted.until_unix_ms:
+            matches += f" AND iif(status >= 4, ended_unix_ms, created_unix_ms) {period}"
+        by_end = f"SELECT number FROM runs INDEXED BY runs_ended WHERE status >= 4 AND ended_unix_ms {period}"
         select = "SELECT number FROM runs INDEXED BY {} WHERE namespace = ?1".format
         by_agent, by_status = select("runs_by_agent"), select("runs_by_status")
         if wanted.workflow and self._is_indexed:
@@ -444,8 +450,12 @@ class SqlWorkflowTables:
             if first and not self._number(f"{by_agent} AND {is_own} LIMIT 1 OFFSET ?6", *values, reach):
                 scopes, lowest = [by_agent], 0  # These agents have so few runs that all of them can be sorted.
             else:
-                scopes = ordered
-                lowest = max(self._number(f"{each} AND {newest} LIMIT 1 OFFSET ?6", *values, reach) for each in scopes)
+                scanned = scopes = ordered
+                if has_period and not wanted.agent and not self._number(f"{by_end} LIMIT 1 OFFSET ?", reach):
+                    scanned = [f"{by_status} AND status = {each}" for each in statuses if each < RunStatus.DONE]
+                    scopes = [*scanned, f"{by_end} AND namespace = ?1"]  # Few runs ended then, so they can be sorted.
+                ends = [self._number(f"{each} AND {newest} LIMIT 1 OFFSET ?6", *values, reach) for each in scanned]
+                lowest = max(ends, default=0)
             queries = [f"{each} AND {matches} AND number >= ?6 AND {newest} LIMIT ?7" for each in scopes]
             found = [number for query in queries for (number,) in self._sql.rows(query, (*values, lowest, limit + 1))]
             if len(found) > limit or not lowest:

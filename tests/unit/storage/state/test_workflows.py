@@ -588,13 +588,15 @@ def test_claims_and_listings_find_what_a_scan_of_all_runs_finds(store, monkeypat
         command = start(f"{rng.choice('xy')}/{rng.randrange(20)}", str(number), has_marks=has_marks)
         started += store.do(replace(command, time_unix_ms=NOW + rng.randrange(5), workflow=rng.choice("wwv"))).runs
         if rng.random() < 0.4:
-            store.all(map(end, store.do(claim(rng.choice(prefixes[2:]), key=str(number))).runs))
+            claimed = store.do(claim(rng.choice(prefixes[2:]), key=str(number))).runs
+            store.all([replace(end(run), time_unix_ms=NOW + number) for run in claimed])
         every = [store.now(run) for run in started]
         ready = sorted((run.ready_unix_ms, run) for run in every if run.ready_unix_ms and run.workflow == "w")
         for prefix in prefixes:
             own = [run for _, run in ready if run.agent.startswith(prefix)]
             assert store.rows.ready(Work("demo", ["w"], prefix, ""), NOW, 2) == own[:2]
-    for parts in itertools.product(prefixes, ["", "y/1"], ["", "v"], [(), (RunStatus.DONE,)]):
+    times = [0, NOW + 2, NOW + 70], [0, NOW + 4]
+    for parts in itertools.product(prefixes, ["", "y/1"], ["", "v"], [(), (RunStatus.DONE,)], *times):
         wanted = workflows.RunFilter("demo", *parts)
         found, below = store.rows.listed(wanted, 0, 3)
         while below:
@@ -602,4 +604,6 @@ def test_claims_and_listings_find_what_a_scan_of_all_runs_finds(store, monkeypat
             found += page
         own = [run for run in every if run.agent.startswith(wanted.prefix) and wanted.agent in ("", run.agent)]
         own = [run for run in own if wanted.workflow in ("", run.workflow)]
+        period = range(wanted.since_unix_ms, wanted.until_unix_ms or 2 * NOW)
+        own = [run for run in own if (run.ended_unix_ms or run.created_unix_ms) in period]
         assert found[::-1] == [run for run in own if run.status in (wanted.statuses or RunStatus)]
