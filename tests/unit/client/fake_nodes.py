@@ -20,8 +20,10 @@ from google.protobuf.any_pb2 import Any as Packed
 from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 
+from tallystick import ops
 from tallystick.errors import ERROR_DOMAIN, REASONS, Reason
 from tallystick.v1 import cluster_pb2, cluster_pb2_grpc, common_pb2, state_pb2, state_pb2_grpc
+from tests.wait import until
 
 if TYPE_CHECKING:
     from tallystick.v1.cluster_pb2_grpc import _ServicerContext as _StatusContext
@@ -337,3 +339,18 @@ async def nodes(count: int) -> AsyncIterator[list[Node]]:
 def endpoints(started: list[Node]) -> str:
     """Where they listen, as `connect` takes it."""
     return ",".join(node.endpoint for node in started)
+
+
+async def lead(started, leader, client):
+    """Make this node the leader, and write to the agent "other" until the client sends its writes there."""
+    for node in started:
+        node.leader_endpoint = leader.endpoint
+    written = []
+
+    async def goes_to_the_leader():  # A follower gets the writes until the connection to the leader is ready.
+        before = len(leader.requests)
+        written.append(await client.agent("other").append(ops.set("/a", 1)))
+        return len(leader.requests) > before
+
+    await until(goes_to_the_leader, "the client writes to the leader")
+    assert [each.seq for each in written] == list(range(written[0].seq, written[-1].seq + 1))

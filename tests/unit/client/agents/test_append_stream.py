@@ -11,7 +11,7 @@ import pytest
 import tallystick
 from tallystick import Mutation, ops
 from tallystick.errors import Reason
-from tests.unit.client.fake_nodes import DEADLINE_S, endpoints, freezes, nodes, refuses
+from tests.unit.client.fake_nodes import DEADLINE_S, endpoints, freezes, lead, nodes, refuses
 
 
 async def test_answers_come_in_order() -> None:
@@ -115,9 +115,7 @@ async def test_a_frozen_node_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tallystick.agents.append_stream.ATTEMPT_S", 0.2)
     thaw = asyncio.Event()
     async with nodes(2) as started, tallystick.connect(endpoints(started), namespace="demo") as client:
-        for node in started:
-            node.leader_endpoint = started[0].endpoint
-        await client.agent("other").append(ops.set("/a", 1))
+        await lead(started, started[0], client)
         started[0].faults.append(freezes(thaw))
         began_s = time.monotonic()
         async with client.agent("migrator").stream() as stream:

@@ -14,17 +14,11 @@ import tallystick
 from tallystick import Consistency, ops
 from tallystick.errors import Reason
 from tallystick.v1 import cluster_pb2, common_pb2, state_pb2
-from tests.unit.client.fake_nodes import DEADLINE_S, Node, breaks, endpoints, freezes, nodes, refuses
-from tests.wait import until
+from tests.unit.client.fake_nodes import DEADLINE_S, Node, breaks, endpoints, freezes, lead, nodes, refuses
 
 
 def appends(started: list[Node]) -> list[state_pb2.AppendRequest]:
     return [item for node in started for item in node.requests if isinstance(item, state_pb2.AppendRequest)]
-
-
-def lead(started: list[Node], leader: Node) -> None:
-    for node in started:
-        node.leader_endpoint = leader.endpoint
 
 
 async def test_append_sends_what_was_given() -> None:
@@ -60,8 +54,7 @@ async def test_writes_have_keys_of_their_own_unless_given() -> None:
 @pytest.mark.parametrize("code", [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED])
 async def test_a_write_that_breaks_has_one_effect(code: grpc.StatusCode, applied: bool) -> None:
     async with nodes(3) as started, tallystick.connect(endpoints(started), namespace="demo") as client:
-        lead(started, started[0])
-        await client.agent("other").append(ops.set("/a", 1))
+        await lead(started, started[0], client)
         started[0].faults.append(breaks(code, applied=applied))
         answer = await client.agent("migrator").append(ops.set("/a", 1))
         keys = {item.idempotency_key for item in appends(started) if item.agent.agent == "migrator"}
@@ -98,22 +91,15 @@ async def test_dead_nodes_are_passed_over() -> None:
 
 async def test_the_leader_dies_and_another_takes_over() -> None:
     async with nodes(3) as started, tallystick.connect(endpoints(started), namespace="demo") as client:
-        lead(started, started[1])
+        await lead(started, started[1], client)
         agent = client.agent("migrator")
-        await agent.append(ops.set("/a", 1))
-        await agent.append(ops.set("/a", 1))
-        assert len(appends(started[1:2])) >= 1
+        first = await agent.append(ops.set("/a", 1))
+        assert appends(started[1:2])[-1].agent.agent == "migrator"
         await started[1].stop()
-        lead(started, started[2])
-        seqs = [1, 2]
-
-        async def goes_to_the_new_leader() -> bool:  # A follower forwards writes until its connection is ready.
-            before = len(appends(started[2:]))
-            seqs.append((await agent.append(ops.set("/a", 1))).seq)
-            return len(appends(started[2:])) == before + 1
-
-        await until(goes_to_the_new_leader, "the client writes to the new leader")
-        assert [item.seq for item in started[0].history.of("migrator")] == seqs == list(range(1, len(seqs) + 1))
+        await lead(started, started[2], client)
+        second = await agent.append(ops.set("/a", 1))
+        assert appends(started[2:])[-1].agent.agent == "migrator"
+        assert [item.seq for item in started[0].history.of("migrator")] == [first.seq, second.seq] == [1, 2]
 
 
 async def test_a_node_comes_back_on_its_port() -> None:
@@ -176,8 +162,7 @@ async def test_a_frozen_node_does_not_eat_the_deadline(monkeypatch: pytest.Monke
     monkeypatch.setattr("tallystick._rpc.retry.ATTEMPT_S", 0.3)
     thaw = asyncio.Event()
     async with nodes(2) as started, tallystick.connect(endpoints(started), namespace="demo") as client:
-        lead(started, started[0])
-        await client.agent("other").append(ops.set("/a", 1))
+        await lead(started, started[0], client)
         started[0].faults.extend(freezes(thaw) for _ in range(10))
         began_s = time.monotonic()
         results = await asyncio.gather(*(client.agent("migrator").append(ops.set("/a", 1)) for _ in range(8)))
@@ -196,8 +181,7 @@ async def test_an_overloaded_node_is_given_the_time_it_asks_for() -> None:
 
 async def test_an_overloaded_leader_is_not_left() -> None:
     async with nodes(2) as started, tallystick.connect(endpoints(started), namespace="demo") as client:
-        lead(started, started[0])
-        await client.agent("other").append(ops.set("/a", 1))
+        await lead(started, started[0], client)
         started[0].faults.append(refuses(Reason.OVERLOADED))
         await client.agent("migrator").append(ops.set("/a", 1))
         assert [item.agent.agent for item in appends(started[:1])][-2:] == ["migrator", "migrator"]
