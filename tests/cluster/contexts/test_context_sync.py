@@ -124,7 +124,8 @@ async def test_presence_is_told_and_gone_with_its_stream(one: Cluster) -> None:
         (seen,) = await _states(looks)
         assert (seen.writer, seen.state, seen.actor) == (writer, b'{"doing":"tests"}', "ann")
         is_here.cancel()
-        (gone,) = await _states(looks)
+        async with asyncio.timeout(20):  # After 30 s, the state would expire anyway.
+            (gone,) = await _states(looks)
         assert (gone.writer, gone.state) == (writer, b"")
         looks.cancel()
 

@@ -191,8 +191,10 @@ class ContextServicer:
         finally:
             for task in tasks:
                 task.cancel()
-            await asyncio.wait(tasks)
-            await stream.receiver.close()
+            try:
+                await asyncio.wait(tasks)
+            finally:  # gRPC cancels the wait if the peer has cancelled its call
+                await stream.receiver.close()
 
     # Comparisons.
 

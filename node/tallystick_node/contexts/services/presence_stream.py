@@ -58,9 +58,9 @@ class PresenceStream:
         finally:
             presence.unlisten(guid, self._on_presence)
             reading.cancel()
-            await asyncio.gather(reading, return_exceptions=True)
-            if self._writer:
+            if self._writer:  # before the wait, which gRPC cancels if the client has cancelled its call
                 presence.leave(guid, self._writer, self)
+            await asyncio.gather(reading, return_exceptions=True)
 
     def _take(self) -> list[context_pb2.PresenceState]:
         taken = list(self._waiting.values())
