@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-transports-quick test-under-load test-long test-console test-http bench-http console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto docs check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-transports-quick test-under-load test-long test-console test-console-quick test-http bench-http console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto docs check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -68,6 +68,9 @@ test-long: setup   ## the long tests alone: searches over seeds, every byte chan
 
 test-console: setup   ## the console in a browser, with real nodes; needs chromium
 	$(BIN)/python -m pytest -n0 -m '' tests/console
+
+test-console-quick: setup   ## without the long tests, the dialogs, and the pages of single agents and contexts
+	$(BIN)/python -m pytest -n0 tests/console $(addprefix --ignore=tests/console/test_,actions.py agent_faults.py agent_page.py context_page.py)
 
 test-http: setup   ## the HTTP API with curl, a browser, TypeScript and Schemathesis; needs curl, chromium, nginx and npm
 	$(BIN)/python -m pytest -n 2 --timeout 600 -m '' tests/http_clients

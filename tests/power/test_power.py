@@ -34,6 +34,7 @@ def _power(folder: Path, *flags: str) -> dict[str, object]:
     return said
 
 
+@pytest.mark.long
 def test_what_was_acknowledged_survives_the_loss_of_power_on_all_nodes_at_once(tmp_path: Path) -> None:
     result = _power(tmp_path, "--rounds=2")
     assert result["rounds"] == 2

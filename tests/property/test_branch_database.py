@@ -37,6 +37,7 @@ from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtCheckpoint, AtSeq
 from tallystick_node.storage.state.verify import verify
+from tests.property.examples import share_of
 from tests.property.replicas import check_replicas
 from tests.unit.core.memory_tables import MemoryTables
 from tests.unit.storage.state.helpers import START_MS, append, checkpoint, target
@@ -106,7 +107,7 @@ FIRST = [Operation(OperationKind.SET, ("x",), b"0")]
 HISTORIES = st.lists(COMMANDS, min_size=10, max_size=30).map(
     lambda commands: [append(FIRST, FIRST, agent="a"), append(FIRST, agent="ab"), *commands, *commands[::4]]
 )
-SETTINGS = settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+SETTINGS = settings(max_examples=share_of(40), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
 @pytest.fixture(autouse=True, scope="module")

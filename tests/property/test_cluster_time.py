@@ -7,6 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tallystick_node.consensus.limits import CLOCKS_AGREE_S
+from tests.property.examples import share_of
 from tests.unit.consensus.clock_cluster import DAY_S, ClockCluster
 
 JUMPS = st.sampled_from([0.0, 3.0, -3.0, 7.0, -7.0, DAY_S, -DAY_S, 400 * DAY_S])
@@ -22,7 +23,7 @@ EVENTS = st.one_of(
 
 
 @pytest.mark.slow
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=share_of(300), deadline=None)
 @given(st.lists(EVENTS, max_size=25), st.sampled_from([0.002, 0.2, 1.5]))
 def test_a_minority_of_wrong_clocks_moves_no_stamp_and_no_age(
     events: list[tuple[str, str, float]], trip_s: float

@@ -26,6 +26,7 @@ from tallystick_node.core.state_machine import Command, Event, apply
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.database import Database
+from tests.property.examples import share_of
 from tests.property.replicas import check_replicas
 from tests.property.test_state_database import COMMANDS as AGENT_COMMANDS
 from tests.unit.core.memory_tables import MemoryTables
@@ -55,7 +56,7 @@ CONTEXT_HISTORIES = st.lists(CONTEXT_COMMANDS, min_size=10, max_size=40).map(
     lambda commands: [CreateContext(START_MS, "demo", "plan", GUIDS[0], b"", b"seed"), *commands]
 )
 HISTORIES = st.lists(st.one_of(CONTEXT_COMMANDS, AGENT_COMMANDS), min_size=8, max_size=25)
-SETTINGS = settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+SETTINGS = settings(max_examples=share_of(40), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
 def sealed_rightly(tables: MemoryTables, command: Command) -> Command:

@@ -35,6 +35,7 @@ from tallystick_node.core.state_machine import Command, Event, apply
 from tallystick_node.core.types import Applied, Refusal, Target
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.database import Database, Entry
+from tests.property.examples import share_of
 from tests.property.replicas import check_replicas
 from tests.property.test_state_database import COMMANDS as AGENT_COMMANDS
 from tests.unit.core.memory_tables import MemoryTables
@@ -61,7 +62,7 @@ WRITES: st.SearchStrategy[AgentCommand] = st.builds(
     lambda command, epoch: replace(command, epoch=epoch), AGENT_COMMANDS, EPOCH
 )
 HISTORIES = st.lists(st.one_of(LEASE_COMMANDS, LEASE_COMMANDS, WRITES), min_size=10, max_size=40)
-SETTINGS = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+SETTINGS = settings(max_examples=share_of(60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
 def rightly(tables: MemoryTables, command: Command) -> Command:

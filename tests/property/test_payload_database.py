@@ -27,12 +27,13 @@ from tallystick_node.encoding.steps import completed_mutation, step_begun_mutati
 from tallystick_node.storage.state.database import Database, Entry
 from tallystick_node.storage.state.queries import Head
 from tallystick_node.storage.state.verify import verify
+from tests.property.examples import share_of
 from tests.property.replicas import crash
 from tests.unit.core.memory_tables import MemoryTables
 from tests.unit.core.script_payloads import manifest, payload_of
 from tests.unit.storage.state.helpers import START_MS, append, rows_digest, set_op, target
 
-SETTINGS = settings(max_examples=15, deadline=None)
+SETTINGS = settings(max_examples=share_of(15), deadline=None)
 COMMANDS = 80
 WORDS = ("one", "two", "three", "four")
 PLACES = [target(agent, branch) for agent in ("a", "b") for branch in ("main", "side")]

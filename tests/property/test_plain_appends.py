@@ -19,6 +19,7 @@ from tallystick_node.core.logs import Append
 from tallystick_node.core.state_machine import Command
 from tallystick_node.core.types import MAIN, Applied, LogRecord
 from tallystick_node.storage.state.database import Database, Entry
+from tests.property.examples import share_of
 from tests.property.test_whole_database import entries_of, thrown
 from tests.unit.storage.state.helpers import START_MS, append, checkpoint, rows_digest, set_op, target
 
@@ -67,7 +68,7 @@ def applied(
 
 @pytest.mark.slow
 @given(st.integers(0, 2**32))
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=share_of(25), deadline=None)
 def test_both_ways_store_the_same(seed: int) -> None:
     dice = random.Random(seed)
     commands = [append([set_op(f"/{number}", "1")], agent="first", key=f"k-{number}") for number in range(9)]

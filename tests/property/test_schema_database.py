@@ -28,6 +28,7 @@ from tallystick_node.core.types import Applied, Refusal, Target
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.encoding.mutations import admit_mutations
 from tallystick_node.storage.state.database import Database
+from tests.property.examples import share_of
 from tests.property.replicas import check_replicas
 from tests.unit.core.memory_tables import MemoryTables
 from tests.unit.storage.state.helpers import START_MS
@@ -73,7 +74,7 @@ OTHERS: st.SearchStrategy[Command] = st.one_of(
     st.builds(lambda target: DeleteAgent(START_MS, target._replace(branch="main")), TARGETS),
 )
 HISTORIES = st.lists(st.one_of(REGISTRATIONS, WRITES, WRITES, TRANSACTIONS, OTHERS), min_size=10, max_size=40)
-SETTINGS = settings(max_examples=30, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+SETTINGS = settings(max_examples=share_of(30), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
 def rightly(tables: MemoryTables, command: Command, number: int) -> Command:

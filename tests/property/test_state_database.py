@@ -17,6 +17,7 @@ from tallystick_node.core.logs import AgentCommand, Append, AppendResult, Checkp
 from tallystick_node.core.types import Operation, OperationKind, Refusal
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtCheckpoint, AtSeq, Head
+from tests.property.examples import share_of
 from tests.property.json_model import Json, Misfit, apply_model
 from tests.property.replicas import check_replicas
 from tests.unit.storage.state.helpers import append, checkpoint, delete_agent, target
@@ -70,7 +71,7 @@ FIRST = Operation(OperationKind.REPLACE, (), b'{"x":{"x":[1,{"y":2}],"y":{}},"y"
 HISTORIES = st.lists(COMMANDS, min_size=8, max_size=25).map(
     lambda commands: [*[append([FIRST], agent=agent) for agent in AGENTS], *commands, *commands[::3]]
 )
-SETTINGS = settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+SETTINGS = settings(max_examples=share_of(40), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
 @dataclass

@@ -20,12 +20,13 @@ from tallystick_node.core.json_values import (
 )
 from tallystick_node.core.operations import apply_operation
 from tallystick_node.core.types import Operation
+from tests.property.examples import share_of
 from tests.property.test_state_database import VALUES, operations
 
 
 @pytest.mark.slow
 @given(VALUES, st.lists(operations(), max_size=12))
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=share_of(400), deadline=None)
 def test_rollback_restores_value_and_size(root: JsonValue, changes: list[Operation]) -> None:
     before = copy.deepcopy(root)
     document = EditableState(root, json_size(root))
@@ -42,7 +43,7 @@ def test_rollback_restores_value_and_size(root: JsonValue, changes: list[Operati
 
 @pytest.mark.slow
 @given(VALUES, operations())
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=share_of(200), deadline=None)
 def test_a_document_shares_nothing_with_the_operation(root: JsonValue, operation: Operation) -> None:
     documents = [EditableState(copy.deepcopy(root), json_size(root)) for _ in range(2)]
     for document in documents:

@@ -36,12 +36,13 @@ from tallystick_node.encoding.steps import (
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtLastTurn
 from tallystick_node.storage.state.verify import verify
+from tests.property.examples import share_of
 from tests.unit.storage.state.helpers import START_MS, append, delete_agent, rows_digest, set_op, target
 
 Key: TypeAlias = str
 AnyCommand: TypeAlias = AgentCommand | StepCommand
 
-SETTINGS = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+SETTINGS = settings(max_examples=share_of(60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
 def keyed(command: StepCommand, key: Key) -> StepCommand:

@@ -33,6 +33,7 @@ from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtSeq, Head
+from tests.property.examples import share_of
 from tests.property.replicas import check_replicas
 from tests.unit.core.memory_tables import MemoryTables
 from tests.unit.storage.state.helpers import START_MS, append, apply_each, rows_digest, set_op, target
@@ -115,7 +116,7 @@ DRAWN: st.SearchStrategy[Command] = st.one_of(*[TRANSACTIONS] * 6, *[CUTS] * 2, 
 HISTORIES = st.lists(DRAWN, min_size=5, max_size=20).map(
     lambda commands: [append([increment(100)], agent="a"), *commands, *commands[::3], *map(again, commands[::3])]
 )
-SETTINGS = settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+SETTINGS = settings(max_examples=share_of(40), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
 @dataclass

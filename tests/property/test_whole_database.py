@@ -40,6 +40,7 @@ from tallystick_node.feed.feed import EventFilter
 from tallystick_node.storage.state.database import Database, Entry
 from tallystick_node.storage.state.queries import AtSeq, AtTime, Head
 from tallystick_node.storage.state.verify import verify
+from tests.property.examples import share_of
 from tests.property.replicas import crash
 from tests.property.test_team_database import cut, moved, mutations_of
 from tests.unit.core.memory_tables import MemoryTables
@@ -47,7 +48,7 @@ from tests.unit.storage.state.helpers import START_MS, append, rows_digest, set_
 
 Results: TypeAlias = list[Applied]
 
-SETTINGS = settings(max_examples=12, deadline=None)
+SETTINGS = settings(max_examples=share_of(12), deadline=None)
 COMMANDS = 80
 PLACES = [target(agent, branch) for agent in ("a", "ab") for branch in (MAIN, "b1", "b2", "b3")]
 STEP = Mutation(b"", ())

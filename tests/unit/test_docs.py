@@ -77,7 +77,7 @@ def test_generated_pages_are_fresh() -> None:
     assert generate_docs.stale() == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_stale_page_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(generate_docs, "DOCS", tmp_path)
     assert len(generate_docs.stale()) == len(generate_docs.render())

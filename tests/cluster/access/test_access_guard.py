@@ -273,6 +273,7 @@ async def test_a_node_that_is_behind_forwards_no_change_of_members_unchecked(tmp
         assert len((await cluster.status(leader)).members) == 3
 
 
+@pytest.mark.long
 async def test_a_node_without_data_joins_by_itself_and_takes_the_rules(tmp_path) -> None:
     async with AccessCluster(tmp_path, contexts=False, flags=["--auto-join"]) as cluster:
         await cluster.wait_for_leader()

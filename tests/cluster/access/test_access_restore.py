@@ -33,7 +33,7 @@ async def source(tmp_path_factory):
     return folder / "a"
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.long
 @pytest.mark.parametrize("flags", [[], ["--keep-tokens"]])
 async def test_tokens_are_restored_only_on_request_and_on_all_nodes_or_none(source, tmp_path, flags):
     cluster = AccessCluster(tmp_path, node_ids=("a", "b"), cluster_id="restored", admins=(), contexts=False)
@@ -59,6 +59,7 @@ async def test_tokens_are_restored_only_on_request_and_on_all_nodes_or_none(sour
         await cluster.wait_equal()
 
 
+@pytest.mark.long
 async def test_a_store_in_a_folder_gets_no_rules_and_a_cluster_made_of_it_can_get_new_ones(source, tmp_path):
     store = tmp_path / "store"
     assert (await tallystick("restore", source, "--store", store, "--keep-tokens", check=False)).returncode == 2

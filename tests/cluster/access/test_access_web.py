@@ -132,6 +132,7 @@ async def test_without_token_address_a_certificate_is_needed_and_other_headers_a
         assert (await cluster.get("/metrics", name="ann"))[0] == 403
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("yjs")
 async def test_a_reader_follows_also_after_reconnecting_and_cannot_edit(cluster):
     async with cluster.yjs() as ann, cluster.yjs() as bob:

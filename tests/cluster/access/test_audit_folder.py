@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shutil
 
+import pytest
+
 from tallystick import ops
 from tallystick.testing.wait import eventually
 from tests.cluster.harness.backup import back_up, restored, tallystick
@@ -18,6 +20,7 @@ def keep_only_the_audit_log(folder):
             shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
+@pytest.mark.long
 async def test_a_node_starts_is_verified_and_restored(tmp_path):
     run(tmp_path / "a", "before", cluster_id="test")
     async with Cluster(tmp_path, node_ids=["a"], contexts=False) as cluster, cluster.connect() as client:
@@ -46,6 +49,7 @@ async def test_a_node_that_is_replaced_keeps_its_log(tmp_path):
     assert names(folder / "audit") == ["before"]
 
 
+@pytest.mark.long
 async def test_a_node_with_only_its_log_joins_by_itself(tmp_path):
     async with Cluster(tmp_path, contexts=False, flags=["--auto-join"]) as cluster:
         async with cluster.connect(timeout_s=CHANGE_S) as client:

@@ -30,6 +30,7 @@ async def name_of(cluster, token, **options):
         return (await client.access.whoami()).name
 
 
+@pytest.mark.long
 async def test_a_node_starts_while_the_issuer_is_down_and_then_accepts_its_tokens(tmp_path):
     key = SigningKey("one", "RS256")
     with serve_keys(make_certs(tmp_path / "certs", node_ids=["a"])) as issuer:
@@ -63,6 +64,7 @@ async def test_a_new_key_works_at_once_and_unknown_ones_cause_no_more_requests(t
             assert issuer.requests == 2
 
 
+@pytest.mark.long
 async def test_a_removed_key_ends_the_open_connections_of_its_tokens(tmp_path):
     key, file = SigningKey("one"), tmp_path / "keys.json"
     file.write_bytes(key_set(key))
@@ -78,6 +80,7 @@ async def test_a_removed_key_ends_the_open_connections_of_its_tokens(tmp_path):
             await client.agent("a").read()
 
 
+@pytest.mark.long
 async def test_a_watch_outlives_its_short_lived_tokens(tmp_path):
     key, made = SigningKey("one"), []
     (tmp_path / "keys.json").write_bytes(key_set(key))

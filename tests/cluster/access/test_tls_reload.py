@@ -9,6 +9,7 @@ import ssl
 from pathlib import Path
 
 import psutil
+import pytest
 from click.testing import CliRunner
 
 from tallystick import ops
@@ -86,6 +87,7 @@ async def test_all_ports_and_links_use_the_new_files_and_bad_ones_change_nothing
     addresses.close()
 
 
+@pytest.mark.long
 async def test_edits_are_still_replicated_after_a_reload(tmp_path: Path) -> None:
     async with (
         Cluster(tmp_path, node_ids="ab", certs=make_certs(tmp_path / "certs")) as cluster,

@@ -68,6 +68,7 @@ async def test_invalid_tokens_are_refused_in_each_mode(cluster, mode):
     assert not any(token.text[13:-1] in logs for token in (good, expired, revoked))
 
 
+@pytest.mark.long
 async def test_a_node_that_is_behind_does_not_refuse_a_new_token_for_good(cluster):
     await cluster.set_rules(ANN)
     leader, token = await cluster.wait_for_leader(), new_token("ann")
@@ -102,7 +103,7 @@ async def test_a_function_is_called_again_once_for_a_refusal(cluster):
         assert len(given) == 3
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.long
 @pytest.mark.parametrize("source", ["file", "function"])
 async def test_rotation_under_load_loses_nothing(cluster, tmp_path, source):
     tokens, file = [new_token("ann") for _ in range(4)], tmp_path / "ann.token"
@@ -164,6 +165,7 @@ async def test_rotation_under_load_loses_nothing(cluster, tmp_path, source):
         assert {name: (await client.agent(name).read()).state["n"] for name in written} == written
 
 
+@pytest.mark.long
 async def test_a_step_that_blocks_the_event_loop_keeps_its_lease_through_a_rotation(unproxied, tmp_path):
     old, new, file = new_token("ann", 6), new_token("ann"), tmp_path / "token"
     await unproxied.set_rules(ANN, tokens=entries(old, new))
@@ -234,6 +236,7 @@ async def test_a_changed_file_is_used_without_a_refusal(cluster, tmp_path):
     await asyncio.to_thread(use)
 
 
+@pytest.mark.long
 async def test_the_command_makes_a_token_that_commands_and_its_line_of_python_use(cluster, tmp_path, monkeypatch):
     await cluster.set_rules(ANN, grant("ann", ["status", "backup"]))
     cert, key = cluster.certificate("client")

@@ -6,12 +6,15 @@ import asyncio
 import threading
 import time
 
+import pytest
+
 import tallystick
 from tests.wait import until_sync
 
 TTL_S = 4.0
 
 
+@pytest.mark.long
 def test_the_lease_is_kept_while_a_step_blocks_but_not_beyond_its_time_limit(tmp_path, caplog):
     store = str(tmp_path / "agents")
 

@@ -6,6 +6,7 @@ import asyncio
 import json
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner, Result
 
 import tallystick.sync
@@ -23,6 +24,7 @@ async def heads(agent: Agent) -> dict[str, tuple[str, int, int]]:
     return {info.name: (info.parent, info.fork_seq, info.seq) async for info in agent.branches()}
 
 
+@pytest.mark.long
 async def test_branches_outlive_a_leader_and_a_node_that_was_away(tmp_path: Path) -> None:
     async with Cluster(tmp_path, contexts=False) as cluster, cluster.connect(actor="me") as client:
         agent = client.agent("a")

@@ -66,6 +66,7 @@ async def count(client: Client) -> int:
     return sum(state["n"] for state in states)
 
 
+@pytest.mark.long(keep=1)
 async def test_each_call_of_a_killed_node_is_answered_or_undecided(cluster: Cluster, transport: Transport) -> None:
     leader = await cluster.wait_for_leader()
     async with cluster.connect() as client:

@@ -10,6 +10,8 @@ import random
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from tallystick import Client, Consistency, NotFound, PayloadProgress, PayloadRef, ops
 from tallystick.testing.wait import eventually
 from tests.cluster.harness.cluster import Cluster
@@ -30,6 +32,7 @@ async def named(client: Client, content: bytes, ref: PayloadRef) -> None:
             return
 
 
+@pytest.mark.long
 async def test_what_was_put_while_the_leader_was_killed_is_whole_everywhere(tmp_path: Path) -> None:
     content = random.Random(7).randbytes(SIZE_BYTES)
     async with Cluster(tmp_path, flags=("--payload-grace-s", str(GRACE_S)), contexts=False) as cluster:

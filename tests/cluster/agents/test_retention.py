@@ -98,6 +98,7 @@ async def running(cluster: Cluster) -> AsyncIterator[asyncio.Task[None]]:
         await asyncio.wait((task,))
 
 
+@pytest.mark.long
 async def test_what_goes_is_in_the_store_though_the_leader_is_killed_meanwhile(tmp_path: Path, store: str) -> None:
     async def has_begun() -> bool:
         return bool(await asyncio.to_thread(stored, store, tmp_path / "begun"))

@@ -114,6 +114,7 @@ class Program:
         await self.finish(order, str(len(self.lines()) + lines), code=-9)
 
 
+@pytest.mark.long
 async def test_each_ticket_is_answered_once_through_many_kills_and_a_reversed_version(
     cluster: Cluster, tmp_path: Path
 ) -> None:

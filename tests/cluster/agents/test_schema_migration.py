@@ -8,6 +8,8 @@ import threading
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 import tallystick.sync
 from tallystick import ops
 from tallystick.schemas import MigrationReport, upcaster
@@ -69,6 +71,7 @@ def go_on(endpoints: str, namespace: str) -> tuple[MigrationReport, list[Migrati
         return client.schemas.migrate("planner-", progress=progress), told
 
 
+@pytest.mark.long
 async def test_what_was_killed_is_gone_on_with(tmp_path: Path) -> None:
     program = tmp_path / "migrate.py"
     program.write_text(PROGRAM)

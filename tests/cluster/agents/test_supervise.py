@@ -10,6 +10,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from tests.cluster.harness.cluster import Cluster
 
 WAIT_S: Final = 60.0
@@ -60,6 +62,7 @@ async def told(process: asyncio.subprocess.Process) -> tuple[int, int]:
     return int(epoch), int(number)
 
 
+@pytest.mark.long
 async def test_an_agent_is_handed_over_and_taken_over(tmp_path: Path) -> None:
     program = tmp_path / "supervisor.py"
     program.write_text(PROGRAM)

@@ -94,6 +94,7 @@ async def test_a_cursor_that_is_too_old_is_told_so_and_a_new_one_goes_on(tmp_pat
             assert (await anext(events)).revision.position == snap.revision.position + 1
 
 
+@pytest.mark.long
 async def test_a_slow_reader_misses_nothing_and_holds_nobody_up(tmp_path: Path) -> None:
     async with Cluster(tmp_path, contexts=False) as cluster, cluster.connect() as client, cluster.connect() as slow:
         agent = client.agent("x")

@@ -109,6 +109,7 @@ async def dev(data: Path, port: int, *flags: str, count: int = 3) -> AsyncIterat
             await process.communicate()
 
 
+@pytest.mark.long
 async def test_up_used_stopped_and_found_again(tmp_path: Path) -> None:
     port = free_port(3)
     async with dev(tmp_path, port) as first:
@@ -151,6 +152,7 @@ async def test_up_used_stopped_and_found_again(tmp_path: Path) -> None:
         assert second.children_gone()
 
 
+@pytest.mark.long
 async def test_nodes_die_with_a_dev_that_is_killed(tmp_path: Path) -> None:
     async with dev(tmp_path, free_port(3)) as killed:
         await killed.ready()
@@ -198,6 +200,7 @@ async def test_a_port_in_use_is_said_before_anything_starts(tmp_path: Path) -> N
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.long
 async def test_of_two_at_once_on_the_same_ports_one_runs(tmp_path: Path) -> None:
     port = free_port(3)
     async with (
@@ -215,6 +218,7 @@ async def test_of_two_at_once_on_the_same_ports_one_runs(tmp_path: Path) -> None
         assert len(started.watched) == 3
 
 
+@pytest.mark.long
 async def test_ready_is_said_of_its_own_nodes_alone(tmp_path: Path) -> None:
     """Another cluster has taken the port since it was looked at, and answers there while the own node waits for it."""
     port = free_port(1)

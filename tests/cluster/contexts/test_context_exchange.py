@@ -80,6 +80,7 @@ async def test_an_edit_is_seen_on_other_nodes_and_acknowledged_by_a_majority(clu
         assert await verify(cluster, "b", "edited", deep=True)
 
 
+@pytest.mark.long
 async def test_after_a_partition_all_become_equal_where_one_side_only_deleted_too(cluster: Cluster) -> None:
     await share(cluster, "parted", "deleted", "idle")
     async with replica(cluster, "a", "deleted") as first:
@@ -108,6 +109,7 @@ async def test_after_a_partition_all_become_equal_where_one_side_only_deleted_to
                 assert await content(cluster, node_id, "deleted") == {"tasks": {"t2": 2}}
 
 
+@pytest.mark.long
 async def test_nodes_that_were_down_or_heard_in_one_direction_only_catch_up(cluster: Cluster) -> None:
     await share(cluster, "late")
     async with replica(cluster, "a", "late") as at_a:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
 import tallystick
 from tallystick.testing import LocalCluster
 from tallystick.testing.wait import eventually
@@ -13,6 +15,7 @@ SEED = {"notes": "The plan:\n"}
 DEADLINE_S = 30.0
 
 
+@pytest.mark.long
 async def test_the_first_text_is_there_once(tmp_path: Path) -> None:
     async with (
         LocalCluster(nodes=3, folder=tmp_path / "cluster") as cluster,

@@ -42,8 +42,14 @@ TUTORIAL: Final = "docs/tutorials/agent-on-a-cluster.md"
 RECOVER: Final = "docs/operations/recover.md"
 TLS_PAGES: Final = {"docs/operations/deploy.md": "\nann\n", "docs/operations/access.md": ""}
 """Pages that need TLS, each with a part of its output."""
-LONG_PAGES: Final = {"docs/tutorials/test-an-agent.md", "docs/guides/testing-simulation.md"}
-"""Pages that run whole test suites and searches."""
+LONG_PAGES: Final = {
+    "docs/tutorials/test-an-agent.md",
+    "docs/guides/testing-simulation.md",
+    "docs/guides/testing.md",
+    "docs/operations/recover.md",
+    "docs/tutorials/agent-on-a-cluster.md",
+}
+"""Pages that run whole test suites and searches, or that start several clusters."""
 RELEASED_EXAMPLES: Final = ROOT / "tests" / "released" / "examples.json"
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -131,6 +137,7 @@ async def test_the_agent_of_the_tutorial_survives_kill_9(plain: Cluster, tmp_pat
     assert state == {"notes": [f"summary of page {page}" for page in range(1, 11)], "page": 11}
 
 
+@pytest.mark.long
 async def test_a_lost_cluster_comes_back_as_version_0_1_documented_it(tmp_path: Path) -> None:
     (program,) = json.loads(RELEASED_EXAMPLES.read_text())["docs/how-to/back-up-and-restore.md"]
     (tmp_path / "adopt.py").write_text(program["text"])

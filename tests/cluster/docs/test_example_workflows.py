@@ -54,6 +54,7 @@ async def questions(http, count):
     return await until(listed, f"the chat has {count} questions")
 
 
+@pytest.mark.long
 async def test_a_chat_continues_on_the_other_server_after_its_own_and_the_leader_are_killed(server, tmp_path):
     async with Cluster(tmp_path, contexts=False) as cluster, cluster.connect() as client:
         with Programs(tmp_path, ",".join(cluster.endpoints), cluster.namespace, server) as programs:

@@ -115,7 +115,7 @@ async def test_demo_refuses_a_source_too_small_to_fail_in(tmp_path: Path) -> Non
     assert code == 2 and "needs 6" in errors
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize(("number", "expected"), [(signal.SIGINT, 130), (signal.SIGTERM, 130), (signal.SIGKILL, -9)])
 async def test_demo_leaves_no_process_however_it_ends(
@@ -167,6 +167,7 @@ def _runs(pid: str) -> bool:
 # The agent and the quickstart, on a cluster.
 
 
+@pytest.mark.long
 async def test_killed_after_the_last_copy_nothing_is_copied_again(source: Path, tmp_path: Path) -> None:
     target, folder = tmp_path / "target", tmp_path / "notes"
     async with Cluster(tmp_path / "cluster") as cluster:
@@ -186,6 +187,7 @@ async def test_killed_after_the_last_copy_nothing_is_copied_again(source: Path, 
     assert [(work.did, work.batch) for work in second[:2]] == [(notes.FOUND, 2), (notes.STARTED, 3)]
 
 
+@pytest.mark.long
 async def test_of_two_agents_that_both_live_one_goes_on_and_the_other_stops(source: Path, tmp_path: Path) -> None:
     target, folder = tmp_path / "target", tmp_path / "notes"
     async with Cluster(tmp_path / "cluster") as cluster:

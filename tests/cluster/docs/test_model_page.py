@@ -37,6 +37,7 @@ async def test_every_example_runs(server, page, tmp_path):
         await Reader(str(tmp_path / "agents"), tmp_path, server.environment).run(page)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("file", "name"), [("with_openai.py", "turn"), ("with_anthropic.py", "answer")])
 async def test_a_reply_is_streamed_and_only_transient_errors_are_retried(server, tmp_path, caplog, file, name):
     program, requests = load(file, tmp_path), {"Hi": 1, "busy": 2, "cut": 2, "overloaded": 2, "400": 1}

@@ -99,6 +99,7 @@ def test_a_start_encrypts_every_file_and_the_way_back_leaves_a_plain_folder(plai
     assert "is not encrypted" in command("plain", plain).stdout
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize(
     "mistake", ["no key", "wrong key", "no keyring", "half a keyring", "other keyring", "older keyring", "no identity"]
 )

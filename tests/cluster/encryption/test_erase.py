@@ -52,6 +52,7 @@ async def test_no_file_has_an_agent_that_was_erased_under_load(tmp_path):
         assert (partly.returncode, "not finished on c: it does not answer" in partly.stdout) == (3, True)
 
 
+@pytest.mark.long
 async def test_an_encrypted_cluster_rewrites_its_files_under_load(tmp_path, keys):
     def files():
         """The salts of the databases, from which their keys come, and the segments."""

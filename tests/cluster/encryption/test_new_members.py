@@ -29,6 +29,7 @@ async def member_add(cluster, keys):
     return await asyncio.to_thread(run, *words)
 
 
+@pytest.mark.long
 async def test_with_require_encryption_a_plain_node_gets_nothing_until_it_has_a_key(keys, tmp_path):
     secret, cluster = new_secret(), keys.cluster(tmp_path, node_ids=["a"], contexts=False)
     node = cluster.nodes["a"]

@@ -68,6 +68,7 @@ def command(*words, code=0):
     return done.output
 
 
+@pytest.mark.long
 def test_plain_stores_are_encrypted_get_another_key_and_become_plain(store, tmp_path, monkeypatch):
     with connect(store.folder, data_folder=tmp_path / "local") as client:
         client.agent("a").append(ops.set("/sent", SECRET))
@@ -109,6 +110,7 @@ def test_plain_stores_are_encrypted_get_another_key_and_become_plain(store, tmp_
     assert json.loads(command("keys", "show", store.folder, "--json"))["state"] == "plain"
 
 
+@pytest.mark.long
 def test_a_partly_encrypted_store_is_not_served_and_two_programs_finish_it(store):
     with connect(store.folder) as client:
         client.agent("a").append(ops.set("/text", SECRET))
@@ -123,6 +125,7 @@ def test_a_partly_encrypted_store_is_not_served_and_two_programs_finish_it(store
     assert files_with(SECRET, store.folder) == []
 
 
+@pytest.mark.long
 async def test_a_refused_program_keeps_its_entries_and_lets_the_node_end(store, tmp_path):
     async with tallystick.connect(store.folder, timeout_s=60, store_key=KEY) as keyed:
         async with tallystick.connect(store.folder, timeout_s=60) as plain:
@@ -139,6 +142,7 @@ async def test_a_refused_program_keeps_its_entries_and_lets_the_node_end(store, 
         assert files_with(SECRET, tmp_path) == []
 
 
+@pytest.mark.long
 def test_commands_and_integrations_take_the_variables_and_a_lost_key_is_replaced(store, tmp_path, monkeypatch):
     private, public, backup = tmp_path / "recovery.key", tmp_path / "recovery.pub", tmp_path / "agents.tar"
     for path, content in zip((private, public), new_recovery_key(), strict=True):

@@ -38,6 +38,7 @@ async def written_at(client: Client, name: str) -> float:
     return (await client.agent(name).append(ops.set("/n", 1))).time_unix_ms / 1000
 
 
+@pytest.mark.long
 async def test_one_wrong_clock_removes_no_history_and_dates_no_entry(tmp_path: Path) -> None:
     clock = tmp_path / "clock.txt"
     clock.write_text("+0\n")

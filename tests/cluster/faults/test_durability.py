@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
+import pytest
+
 from tallystick import Consistency, Mutation
 from tests.cluster.harness.cluster import Cluster
 from tests.cluster.harness.load import Writer, progress, writing
@@ -45,6 +47,7 @@ async def test_what_was_acknowledged_survives_kills_of_any_node_and_of_all_at_on
         assert all(len(writer.acknowledged) >= 30 for writer in writers)
 
 
+@pytest.mark.long
 async def test_a_node_that_was_away_for_long_catches_up(tmp_path: Path) -> None:
     # Small segments: the journal is compacted while the node is away, but not beyond what it lacks.
     async with Cluster(tmp_path, contexts=False, flags=["--journal-segment-bytes=1048576"]) as cluster:

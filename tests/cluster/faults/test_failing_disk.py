@@ -49,6 +49,7 @@ async def test_a_full_quota_is_waited_out(tmp_path: Path, disk: FailingDisk) -> 
         assert "Traceback" not in node.log_text() and "is damaged" not in node.log_text()
 
 
+@pytest.mark.long
 async def test_a_sync_that_fails_ends_the_worker_and_blames_no_edit(tmp_path: Path, disk: FailingDisk) -> None:
     async with (
         Cluster(tmp_path, node_ids=["a"], environment=disk.environment) as cluster,

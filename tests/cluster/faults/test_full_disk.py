@@ -75,6 +75,7 @@ async def test_writes_are_refused_before_the_disk_is_full_and_come_back(
         await cluster.wait_equal()
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("whose", "reserve_bytes"),
     [

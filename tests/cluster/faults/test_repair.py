@@ -61,6 +61,7 @@ async def _replaced(cluster: Cluster, node_id: str) -> None:
     await same_as_all(cluster, node_id)
 
 
+@pytest.mark.long
 async def test_a_state_that_is_found_damaged_at_the_start_is_fetched_anew(tmp_path: Path, compacted: Path) -> None:
     copied(compacted, tmp_path)
     async with Cluster(tmp_path, contexts=False, flags=SMALL_JOURNAL) as cluster, cluster.connect() as client:
@@ -200,6 +201,7 @@ def _diverge(state: Path) -> None:
         sql.execute("COMMIT")
 
 
+@pytest.mark.long
 async def test_a_node_whose_state_is_not_the_others_is_taken_out_of_service(tmp_path: Path) -> None:
     async with Cluster(tmp_path, contexts=False) as cluster, cluster.connect(nodes=["a", "c"]) as client:
         for n in range(5):

@@ -47,6 +47,7 @@ async def _wait_for(cluster: Cluster, node_id: str, watchers: int) -> None:
     await eventually(look, within_s=CATCH_UP_S, what=f"{watchers} watches at {node_id}")
 
 
+@pytest.mark.long
 async def test_a_node_that_was_away_takes_a_copy_and_is_one_of_them_again(tmp_path: Path, compacted: Path) -> None:
     copied(compacted, tmp_path)
     cluster = Cluster(tmp_path, contexts=False, flags=SMALL_JOURNAL, proxied=True)

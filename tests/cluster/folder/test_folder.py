@@ -45,6 +45,7 @@ def test_a_program_finds_what_it_wrote_before(store: Store) -> None:
     assert [store.run(COUNT) for _ in range(3)] == ["1", "2", "3"]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("name", ["agents", "long" * 40], ids=["short path", "long path"])
 def test_calls_go_in_frames_also_where_a_killed_node_has_left_its_sockets(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
@@ -281,6 +282,7 @@ def read_until_it_fails(client: tallystick.sync.SyncClient) -> None:
         time.sleep(0.02)
 
 
+@pytest.mark.long
 def test_the_reason_why_a_node_cannot_start_is_raised(store: Store) -> None:
     assert store.run(COUNT) == "1"
     store.wait_ended()

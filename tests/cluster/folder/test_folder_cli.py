@@ -73,6 +73,7 @@ def test_a_store_is_backed_up_and_restored_into_another(store: Store, tmp_path: 
     assert "valid" in out
 
 
+@pytest.mark.long
 async def test_one_command_makes_a_cluster_of_a_store(store: Store, tmp_path: Path) -> None:
     data, port = tmp_path / "cluster", free_port(3)
     async with dev(data, port, "--restore", str(store.folder)) as running:

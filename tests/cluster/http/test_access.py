@@ -161,6 +161,7 @@ async def test_the_command_serves_https_with_the_secret_of_a_file(folder, tmp_pa
             assert "Secure" in (await http.post("/v1/session")).headers["set-cookie"]
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("options", "said"),
     [

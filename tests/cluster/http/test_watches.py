@@ -86,6 +86,7 @@ async def test_streams_beyond_the_limit_are_refused(http, monkeypatch):
     assert (refusal(refused), refused.headers["retry-after"]) == ((503, "OVERLOADED"), "1")
 
 
+@pytest.mark.long
 async def test_more_streams_than_a_node_has_places_survive_its_death(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "CATCH_UPS", 4)
     monkeypatch.setattr(limits, "SHARED_WATCHES", 2)

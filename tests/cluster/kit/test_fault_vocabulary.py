@@ -351,6 +351,7 @@ def real():
     asyncio.run(cluster.__aexit__(None, None, None))
 
 
+@pytest.mark.long(keep=5)
 @pytest.mark.parametrize("function", SCENARIOS)
 async def test_on_real_nodes(real, function):
     await play(real, function)
@@ -380,6 +381,7 @@ def test_the_three_clusters_have_a_time(kind):
     assert isinstance(kind.now, property) and isinstance(kind.now_s, property)
 
 
+@pytest.mark.long
 async def test_a_rolling_restart_of_real_nodes_does_not_wait_for_one_that_is_no_member():
     async with LocalCluster(nodes=1) as cluster:
         await cluster.add_node("d")

@@ -9,6 +9,7 @@ from tallystick import Unavailable, Undecided, ops
 from tallystick.testing import Fault, LocalCluster, eventually, faults
 
 
+@pytest.mark.long
 async def test_every_kind_begins_beside_an_agent_and_ends_with_the_block():
     first = [
         Fault("pause", "leader", at_s=0, for_s=0.2),

@@ -70,6 +70,7 @@ async def test_lost_answers_are_asked_for_again_and_nothing_happens_twice() -> N
         assert (await client.agent("x").read()).state == {"n": 4}
 
 
+@pytest.mark.long
 async def test_frozen_killed_and_stopped_nodes_come_back(tmp_path: Path) -> None:
     async with LocalCluster(nodes=3, folder=tmp_path / "kept") as cluster, cluster.connect() as client:
         agent = client.agent("x")
@@ -94,6 +95,7 @@ async def test_frozen_killed_and_stopped_nodes_come_back(tmp_path: Path) -> None
     assert (tmp_path / "kept" / "a").is_dir()
 
 
+@pytest.mark.long
 async def test_clusters_side_by_side_never_meet(tmp_path: Path) -> None:
     clusters = [LocalCluster(nodes=3, folder=tmp_path / name) for name in ("one", "two")]
 
@@ -188,6 +190,7 @@ def blocking():
 """
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("call", ["asyncio.run(main())", "blocking()"])
 async def test_nodes_die_with_the_process_that_started_them(tmp_path: Path, call: str) -> None:
     process = await asyncio.create_subprocess_exec(

@@ -32,6 +32,7 @@ async def test_the_loop_that_opened_the_cluster_may_stand_still():
     assert not [thread for thread in set(threading.enumerate()) - before if thread.name == "tallystick"]
 
 
+@pytest.mark.long
 def test_faults_of_a_named_blocking_client_with_tls(monkeypatch):
     for name in ("TALLYSTICK_TRANSPORT", "TALLYSTICK_CLIENT_FRAMES_ADDRESS"):
         monkeypatch.delenv(name, raising=False)

@@ -37,6 +37,7 @@ def failures(said):
     return dict(zip(parts[1::2], parts[2::2], strict=True))
 
 
+@pytest.mark.long
 def test_each_cluster_of_a_failed_test_is_reported_once_also_with_xdist(tmp_path):
     tests = """
         import signal
@@ -187,6 +188,7 @@ def test_a_shared_cluster_is_healed_or_replaced_between_tests(tmp_path):
     assert not list(tmp_path.glob("tallystick-*/*.log"))
 
 
+@pytest.mark.long
 def test_a_timeout_that_ends_the_process_reports_first(tmp_path):
     tests = """
         import shutil, threading
@@ -208,6 +210,7 @@ def test_a_timeout_that_ends_the_process_reports_first(tmp_path):
     assert re.search(r"test_waits is about to time out.*cut clients -> a.*1 thread: test_waits \(", said, re.S), said
 
 
+@pytest.mark.long
 def test_ctrl_c_says_where_the_test_was(tmp_path):
     tests = """
         import asyncio, signal

@@ -88,6 +88,7 @@ def service(tmp_path: Path) -> Iterator[Service]:
             service.process.wait(STOP_S)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_to_the_group_stops_a_node_without_an_error(service: Service, number: signal.Signals) -> None:
     os.killpg(service.process.pid, number)

@@ -104,6 +104,7 @@ async def test_a_changed_cluster_is_backed_up_under_load_and_restored_on_other_a
             assert context.to_json()["tasks"] == {"first": "open", "second": "open"}
 
 
+@pytest.mark.long
 async def test_backups_on_a_schedule_replace_old_ones_and_the_newest_is_restored(tmp_path: Path) -> None:
     backups = tmp_path / "backups"
     words = ["backup", backups, "--remove-older-than", "1d", "--json"]
@@ -127,6 +128,7 @@ async def test_backups_on_a_schedule_replace_old_ones_and_the_newest_is_restored
         assert (await client.agent("x").read()).state == {"n": 2}
 
 
+@pytest.mark.long
 async def test_the_commands_that_restore_prints_name_the_file_of_settings(tmp_path: Path) -> None:
     async with Cluster(tmp_path, node_ids=["a"], contexts=False) as cluster, cluster.connect() as client:
         await client.agent("x").append(ops.set("/n", 1))

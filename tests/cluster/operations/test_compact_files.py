@@ -99,6 +99,7 @@ async def test_a_node_that_cannot_compact_says_why_and_serves_again(tmp_path: Pa
         assert (await client.agent("kept").read()).state == {"n": 2}
 
 
+@pytest.mark.long
 async def test_a_store_in_a_folder_shrinks_once_no_program_uses_it(tmp_path: Path) -> None:
     store = tmp_path / "agents"
     async with connect(store, timeout_s=CHANGE_S) as client:

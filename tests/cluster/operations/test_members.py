@@ -101,6 +101,7 @@ async def test_the_last_voter_stays(tmp_path: Path) -> None:
         await client.agent("x").append(ops.set("/n", 1))
 
 
+@pytest.mark.long
 async def test_a_removed_node_that_still_runs_does_not_disturb(tmp_path: Path) -> None:
     async with Cluster(tmp_path, contexts=False) as cluster, cluster.connect(timeout_s=CHANGE_S) as client:
         async with writing([client]) as writers:

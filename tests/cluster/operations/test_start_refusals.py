@@ -71,6 +71,7 @@ def _variant(cluster: Cluster, **changes: str | Path) -> NodeProcess:
     return NodeProcess(replace(cluster.nodes["c"].plan, **changes))  # type: ignore[arg-type]  # fields by name
 
 
+@pytest.mark.long
 async def test_a_port_in_use(cluster: Cluster) -> None:
     for address in (cluster.nodes["c"].plan.client_address, cluster.nodes["c"].plan.peer_address):
         host, _, port = address.rpartition(":")

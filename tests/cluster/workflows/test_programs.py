@@ -362,6 +362,7 @@ def two_steps(agent):
     return [tallystick.step(name=name)(lambda: "of the second process")() for name in ("first", "second")]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("ending", [signal.SIGKILL, signal.SIGINT], ids=lambda each: each.name)
 def test_the_run_of_a_program_that_is_ended_continues_without_waiting_for_its_lease(client, folder, ending):
     command = [sys.executable, "-c", f"import signal; signal.signal(2, signal.default_int_handler){PROGRAM}"]

@@ -46,6 +46,7 @@ def held(client):
     return [each for each in client.agent("langgraph/t/graph").branches() if each.name != "main"]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("durability", ["async", "exit"])
 def test_retention_removes_only_what_is_before_the_last_snapshot(new_saver, blocking_client, shorten, durability):
     removed = 0

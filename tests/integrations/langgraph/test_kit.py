@@ -33,6 +33,7 @@ def check(tmp_path):
     return run
 
 
+@pytest.mark.long
 def test_sqlite_fails_only_with_two_writers(tmp_path):
     report = check_saver(subjects.on_sqlite(tmp_path)[0], pause_s=30)
     expected = dict.fromkeys(SCENARIOS, "passed") | dict.fromkeys(OF_SERVERS, "not applicable")

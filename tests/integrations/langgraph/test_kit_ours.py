@@ -26,5 +26,6 @@ def test_three_nodes(cluster, namespace):
     assert report["node_killed"].detail == "the run continued without the node; nothing was lost"
 
 
+@pytest.mark.long
 def test_the_page(run_page):
     run_page("docs/integrations/savers.md")

@@ -101,6 +101,7 @@ print(graph.get_state({"configurable": {"thread_id": "t"}}).values)
 """
 
 
+@pytest.mark.long
 def test_langgraph_in_its_strict_mode_allows_the_types_of_the_state(endpoints, namespace):
     command, environment = [sys.executable, "-c", PROGRAM, endpoints, namespace], {"LANGGRAPH_STRICT_MSGPACK": "true"}
     output = subprocess.check_output(command, env=os.environ | environment, text=True, timeout=120)

@@ -261,6 +261,7 @@ async def test_threads_are_listed_in_pages_while_they_are_deleted(async_saver, m
     assert [each async for each in alist_threads(async_saver)] == []
 
 
+@pytest.mark.long
 def test_threads_move_through_postgres_in_pages_without_a_listing_of_values(old, new_saver, monkeypatch):
     if postgres.programs() is None:
         pytest.skip("Postgres is not installed")

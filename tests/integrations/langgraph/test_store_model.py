@@ -92,6 +92,7 @@ def comparable(op, result, *, is_ordered=False):
     return result
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("kind", ["memory", "sqlite", "postgres"])
 def test_random_batches(store, kind):
     make, found = Operations(kind, seed=1), 0

@@ -91,7 +91,7 @@ def found_in(scenario, seeds, **options):
     return caught.value
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(("wrong", "right"), [(books_twice, books_once), (loses_an_update, loses_no_update)])
 def test_a_planted_bug_is_found_and_shrunk_to_a_test_that_the_correct_agent_passes(wrong, right):

@@ -208,7 +208,7 @@ def test_open_documents_go_on_after_a_day_and_edits_meet_after_a_partition():
     assert run(scenario, contexts=True)[0] == {"tasks": {"early": 1, "late": 2}}
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("is_cut", [False, True])
 def test_a_day_is_skipped_while_a_document_watches_its_node(is_cut):
@@ -236,6 +236,7 @@ UNSTEADY = {
 }
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", UNSTEADY)
 def test_nothing_is_skipped_under_a_fault_that_needs_each_step(fault):

@@ -15,7 +15,7 @@ def _run(plan: Plan) -> SeedPassed:
     return outcome
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("nodes", "seeds"),
     [
@@ -51,6 +51,7 @@ def test_a_member_alone_and_what_is_added() -> None:
         _run(Plan(seed, nodes=1, seconds=6.0, kinds=kinds, basic=True, members=True))
 
 
+@pytest.mark.long
 def test_a_seed_replays_while_members_change() -> None:
     plan = Plan(7, seconds=5.0, basic=True, members=True)
     assert _run(plan) == _run(plan)

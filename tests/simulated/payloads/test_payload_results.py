@@ -161,7 +161,7 @@ def test_a_result_that_looks_like_a_stand_in_is_what_it_is() -> None:
     run(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_put_and_got_while_nodes_are_killed() -> None:
     content = random.Random(8).randbytes(6_000_000)
 

@@ -9,7 +9,7 @@ from tallystick_node.storage.state.database import Database
 from tests.seeds.seed import Plan, SeedFailed, SeedPassed, run_seed
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_node_finishes_while_members_change():
     outcome = run_seed(Plan(9, seconds=8.0, basic=True, members=True, erasures=True))
     assert isinstance(outcome, SeedPassed), outcome

@@ -392,7 +392,7 @@ def test_who_led_and_archived_leaves_the_removal_to_who_leads_now(tmp_path: Path
     simulated(scenario, tmp_path, nodes=3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_slow_archive_stalls_nobody_and_is_waited_for(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster, client: Client) -> None:
         await grown(client, 12)

@@ -27,7 +27,7 @@ def block(*statements, numbers=None):
 
 
 @pytest.mark.slow(keep=1)
-@pytest.mark.long(keep=40)
+@pytest.mark.long(keep=25)
 @pytest.mark.parametrize("seed", range(100))
 def test_a_generated_program(seed):
     passes(seed)
@@ -39,6 +39,7 @@ def test_a_generated_program_on_a_simulated_node(seed):
     passes(seed, has_node=True)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("guard", GUARDS, ids=lambda guard: guard.name)
 def test_a_generated_program_fails_without_each_rule(guard):

@@ -24,6 +24,7 @@ async def assert_each_once(client: Client, names: list[str]) -> None:
         assert (name, await migrations(client.agent(name))) == (name, 1)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_cut_anywhere_and_run_again_it_brings_each_up_once(seed: int) -> None:

@@ -112,7 +112,7 @@ async def booking(agent):
         raise
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @simulated(nodes=3)
 async def test_a_cancel_that_comes_while_an_outcome_is_stored_stays_at_that_call(cluster, client):
     async def cancel_after(number):

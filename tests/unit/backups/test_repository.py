@@ -115,6 +115,7 @@ def test_a_bucket_that_does_not_exist_is_named(store: str, repository: BackupRep
         download(S3Location("nowhere", "x.tar", store, "us-east-1"), tmp_path / "copy")
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("size_mib", "uploads"), [(1, 1), (9, 2)])
 @pytest.mark.parametrize("calculation", ["", "when_supported"])

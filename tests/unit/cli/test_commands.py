@@ -435,6 +435,7 @@ async def test_checkpoints_are_listed_and_a_wrong_name_says_where() -> None:
     assert "tallystick agent checkpoints" in error_for("CHECKPOINT_NOT_FOUND", "none").advice
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [["agent", "list"], ["status"], ["verify", "cluster"]])
 async def test_nobody_there_ends_with_3_and_says_how_to_begin(command: list[str]) -> None:

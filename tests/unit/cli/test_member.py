@@ -102,7 +102,7 @@ async def test_a_node_that_does_not_come_stays_a_learner() -> None:
     assert d is not None and d.is_learner
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_lost_node_is_replaced_and_again_after_an_interruption() -> None:
     async with member_nodes() as (control, endpoints):
         control.down.add("c")

@@ -94,7 +94,7 @@ def test_lists(history: list[Operation]) -> None:
     _agree(report.verdict, report.checked, slow_linearizable(history, append_only_list()))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.integers(0, 10_000), st.floats(0.0, 0.3), st.data())
 @settings(max_examples=300, deadline=None)
 def test_registers_that_are_almost_right(seed: int, undecided_share: float, data: st.DataObject) -> None:

@@ -113,6 +113,7 @@ def test_a_list_in_the_order_of_revisions() -> None:
         assert [violation.rule for violation in report.violations] == ["replay"]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("undecided_share", [0.0, 0.05])
 def test_many_operations_of_many_clients(undecided_share: float) -> None:

@@ -17,6 +17,7 @@ from tests.support.yjs.client import YjsClient, install_yjs
 from tests.unit.contexts.documents.helpers import Asker, Replica
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_all_agree_with_the_page(tmp_path: Path, seed: int) -> None:

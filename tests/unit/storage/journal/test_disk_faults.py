@@ -292,6 +292,7 @@ def act(rng: random.Random, journal: Journal, model: Model, term: int) -> None:
     model.acknowledged()
 
 
+@pytest.mark.long(keep=25)
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("holes", [False, True])
 @pytest.mark.parametrize("seed", range(20))

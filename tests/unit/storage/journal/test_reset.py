@@ -263,6 +263,7 @@ def test_whatever_is_removed_of_the_old_segments_and_in_whatever_order() -> None
             assert twin.paths() == [new]
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [lambda byte: byte ^ 1, lambda byte: byte ^ 0x80, lambda byte: byte ^ 0xFF])
 def test_a_void_segment_may_be_damaged(change: Callable[[int], int]) -> None:
