@@ -62,7 +62,7 @@ from tallystick.workflows.check import CHECK_LIMIT_S, Checker
 from tallystick.workflows.decorator import Workflow, stored_call
 from tallystick.workflows.execution import Blocking
 from tallystick.workflows.store import WorkflowStore, start_request
-from tallystick.workflows.values import RunCheck, RunInfo, ScheduleInfo
+from tallystick.workflows.values import RunCheck, RunInfo, ScheduleInfo, WorkerInfo
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker, run_here
 
 if TYPE_CHECKING:
@@ -721,6 +721,20 @@ class Client:
             limit_s=limit_s,
             progress=progress,
         ).check_all()
+
+    async def workers(self) -> list[WorkerInfo]:
+        """Return the live workers of this namespace, ordered by name.
+
+        A worker leaves the list as soon as its process ends, or about 30 seconds after its machine has gone silent.
+
+        Example:
+            for worker in await client.workers():
+                print(worker.name, worker.workflows, worker.running)
+
+        Raises:
+            Unavailable: `BEHIND`, a node is older than 0.4.0.
+        """
+        return await self._workflows.workers()
 
     def schedules(self, *, prefix: str = "") -> AsyncGenerator[ScheduleInfo, None]:
         """Yield the schedules of the agents whose names begin with `prefix`, ordered by agent and name."""

@@ -68,6 +68,8 @@ class Since(enum.IntEnum):
     """The leader's answer to a read has cluster time, and a delayed claim doesn't shorten the time limit of a run."""
     EXPECTED_HASHES = 8
     """An append or a checkpoint can require the hash of the last mutation."""
+    LIVE_WORKERS = 8
+    """Nodes tell each other which workers are connected to them."""
     RUN_LIFECYCLE = 8
     """Runs have marks, a run that may kill workers is executed alone, and expiry keeps what open runs need."""
 

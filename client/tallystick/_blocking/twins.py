@@ -77,7 +77,7 @@ from tallystick.workflows.check import CHECK_LIMIT_S
 from tallystick.workflows.decorator import FirstT, P, SecondT, Startable, Workflow
 from tallystick.workflows.handle import ResultT, RunHandle
 from tallystick.workflows.store import Duration, IfBusy
-from tallystick.workflows.values import OutputEvent, RunCheck, RunInfo, RunStatus, ScheduleInfo
+from tallystick.workflows.values import OutputEvent, RunCheck, RunInfo, RunStatus, ScheduleInfo, WorkerInfo
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker
 
 if TYPE_CHECKING:
@@ -661,6 +661,20 @@ class SyncClient:
             limit_s=limit_s,
             progress=progress,
         )
+
+    def workers(self) -> list[WorkerInfo]:
+        """Return the live workers of this namespace, ordered by name.
+
+        A worker leaves the list as soon as its process ends, or about 30 seconds after its machine has gone silent.
+
+        Example:
+            for worker in client.workers():
+                print(worker.name, worker.workflows, worker.running)
+
+        Raises:
+            Unavailable: `BEHIND`, a node is older than 0.4.0.
+        """
+        return self._portal.run(self._inner.workers())
 
     def schedules(self, *, prefix: str = "") -> SyncIterator[ScheduleInfo]:
         """Yield the schedules of the agents whose names begin with `prefix`, ordered by agent and name."""

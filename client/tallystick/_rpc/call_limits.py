@@ -28,6 +28,9 @@ FRAMES_RETRY_S: Final = 60.0
 """Time for which calls use the gRPC stream after a TCP connection for calls failed."""
 FRAMES_STABLE_S: Final = 10.0
 """Age from which a closed TCP connection for calls is replaced at once, and does not count as failed."""
+UNSERVED_S: Final = 5.0
+"""A run that has been ready for this many seconds counts as one that no worker takes."""
+
 RUNS_READ: Final = 1000
 """Runs that one call reads."""
 READ_PATHS: Final = 1000

@@ -110,6 +110,26 @@ OUTPUT_KIND_RESET: OutputKind.ValueType  # 2
 OUTPUT_KIND_USAGE: OutputKind.ValueType  # 3
 Global___OutputKind: _TypeAlias = OutputKind  # noqa: Y015
 
+class _Takers:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _TakersEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Takers.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    TAKERS_UNSPECIFIED: _Takers.ValueType  # 0
+    """the node doesn't know"""
+    TAKERS_NONE: _Takers.ValueType  # 1
+    TAKERS_SOME: _Takers.ValueType  # 2
+
+class Takers(_Takers, metaclass=_TakersEnumTypeWrapper):
+    """Whether a live worker has the workflow and the agent of a run."""
+
+TAKERS_UNSPECIFIED: Takers.ValueType  # 0
+"""the node doesn't know"""
+TAKERS_NONE: Takers.ValueType  # 1
+TAKERS_SOME: Takers.ValueType  # 2
+Global___Takers: _TypeAlias = Takers  # noqa: Y015
+
 @_typing.final
 class RunName(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -170,6 +190,7 @@ class RunInfo(_message.Message):
     RESULT_FIELD_NUMBER: _builtins.int
     BEHIND_WORKFLOW_FIELD_NUMBER: _builtins.int
     BEHIND_READY_UNIX_MS_FIELD_NUMBER: _builtins.int
+    TAKERS_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     agent: _builtins.str
     id: _builtins.str
@@ -222,6 +243,8 @@ class RunInfo(_message.Message):
     behind_workflow: _builtins.str
     """The workflow and the `ready_unix_ms` of the run that `behind` names."""
     behind_ready_unix_ms: _builtins.int
+    takers: Global___Takers.ValueType
+    """of GetRun and ListRuns, once this run or that of `behind` has been ready for 5 s"""
     timeout_ms: _builtins.int
     """its time limit; 0: none"""
     @_builtins.property
@@ -267,11 +290,12 @@ class RunInfo(_message.Message):
         result: _builtins.bytes = ...,
         behind_workflow: _builtins.str = ...,
         behind_ready_unix_ms: _builtins.int = ...,
+        takers: Global___Takers.ValueType = ...,
         timeout_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "cancel", b"cancel", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "timeout_ms", b"timeout_ms", "token", b"token", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "cancel", b"cancel", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1061,12 +1085,253 @@ class Work(_message.Message):
 Global___Work: _TypeAlias = Work  # noqa: Y015
 
 @_typing.final
+class WorkerInfo(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORK_FIELD_NUMBER: _builtins.int
+    CONCURRENCY_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    CONNECTED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    concurrency: _builtins.int
+    """0: the worker is too old to say"""
+    running: _builtins.int
+    connected_unix_ms: _builtins.int
+    @_builtins.property
+    def work(self) -> Global___Work: ...
+    def __init__(
+        self,
+        *,
+        work: Global___Work | None = ...,
+        concurrency: _builtins.int = ...,
+        running: _builtins.int = ...,
+        connected_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["work", b"work"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "connected_unix_ms", b"connected_unix_ms", "running", b"running", "work", b"work"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WorkerInfo: _TypeAlias = WorkerInfo  # noqa: Y015
+
+@_typing.final
+class ListWorkersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListWorkersRequest: _TypeAlias = ListWorkersRequest  # noqa: Y015
+
+@_typing.final
+class ListWorkersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    WORKERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def workers(self) -> _containers.RepeatedCompositeFieldContainer[Global___WorkerInfo]: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        workers: _abc.Iterable[Global___WorkerInfo] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "workers", b"workers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListWorkersResponse: _TypeAlias = ListWorkersResponse  # noqa: Y015
+
+@_typing.final
+class Backlog(_message.Message):
+    """The runs and due schedules of a workflow that only lack a worker."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKFLOW_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    TAKERS_FIELD_NUMBER: _builtins.int
+    workflow: _builtins.str
+    ready: _builtins.int
+    age_ms: _builtins.int
+    """of the oldest"""
+    takers: Global___Takers.ValueType
+    """of the oldest"""
+    def __init__(
+        self,
+        *,
+        workflow: _builtins.str = ...,
+        ready: _builtins.int = ...,
+        age_ms: _builtins.int = ...,
+        takers: Global___Takers.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "ready", b"ready", "takers", b"takers", "workflow", b"workflow"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Backlog: _TypeAlias = Backlog  # noqa: Y015
+
+@_typing.final
+class GetBacklogRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    AGENT_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    prefix: _builtins.str
+    agent: _builtins.str
+    """a full name, in place of `prefix`"""
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        prefix: _builtins.str = ...,
+        agent: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "namespace", b"namespace", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetBacklogRequest: _TypeAlias = GetBacklogRequest  # noqa: Y015
+
+@_typing.final
+class GetBacklogResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    BACKLOGS_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    IS_PAUSED_FIELD_NUMBER: _builtins.int
+    held: _builtins.int
+    """the number of runs that wait for a decision about their replay"""
+    is_paused: _builtins.bool
+    """as in RunResponse; no run is ready then"""
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def backlogs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Backlog]:
+        """of at most 1,000 workflows"""
+
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        backlogs: _abc.Iterable[Global___Backlog] | None = ...,
+        held: _builtins.int = ...,
+        is_paused: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlogs", b"backlogs", "header", b"header", "held", b"held", "is_paused", b"is_paused"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetBacklogResponse: _TypeAlias = GetBacklogResponse  # noqa: Y015
+
+@_typing.final
+class GetUsageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    PERIOD_MS_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    period_ms: _builtins.int
+    """selects the runs that began at most this long ago"""
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        period_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace", "period_ms", b"period_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetUsageRequest: _TypeAlias = GetUsageRequest  # noqa: Y015
+
+@_typing.final
+class GetUsageResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class UsageEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
+    EARLIER_RUNS_FIELD_NUMBER: _builtins.int
+    earlier_runs: _builtins.int
+    """runs with usage that were open in the period, but began before it"""
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def usage(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """JSON objects by workflow. A figure counts only for the topmost selected run. Workflows beyond 1,000 share ""."""
+
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        usage: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        earlier_runs: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier_runs", b"earlier_runs", "header", b"header", "usage", b"usage"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetUsageResponse: _TypeAlias = GetUsageResponse  # noqa: Y015
+
+@_typing.final
 class WatchWorkRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     WORK_FIELD_NUMBER: _builtins.int
     WANTS_HOLDERS_FIELD_NUMBER: _builtins.int
+    CONCURRENCY_FIELD_NUMBER: _builtins.int
     wants_holders: _builtins.bool
+    concurrency: _builtins.int
+    """for ListWorkers"""
     @_builtins.property
     def work(self) -> Global___Work: ...
     def __init__(
@@ -1074,10 +1339,11 @@ class WatchWorkRequest(_message.Message):
         *,
         work: Global___Work | None = ...,
         wants_holders: _builtins.bool = ...,
+        concurrency: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["wants_holders", b"wants_holders", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "wants_holders", b"wants_holders", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

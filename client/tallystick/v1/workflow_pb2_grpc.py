@@ -96,6 +96,21 @@ class WorkflowServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.ListSchedulesRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_workflow__pb2.ListSchedulesResponse.FromString,
                 _registered_method=True)
+        self.ListWorkers = channel.unary_unary(
+                '/tallystick.v1.WorkflowService/ListWorkers',
+                request_serializer=tallystick_dot_v1_dot_workflow__pb2.ListWorkersRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_workflow__pb2.ListWorkersResponse.FromString,
+                _registered_method=True)
+        self.GetBacklog = channel.unary_unary(
+                '/tallystick.v1.WorkflowService/GetBacklog',
+                request_serializer=tallystick_dot_v1_dot_workflow__pb2.GetBacklogRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_workflow__pb2.GetBacklogResponse.FromString,
+                _registered_method=True)
+        self.GetUsage = channel.unary_unary(
+                '/tallystick.v1.WorkflowService/GetUsage',
+                request_serializer=tallystick_dot_v1_dot_workflow__pb2.GetUsageRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_workflow__pb2.GetUsageResponse.FromString,
+                _registered_method=True)
         self.WatchWork = channel.unary_stream(
                 '/tallystick.v1.WorkflowService/WatchWork',
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.WatchWorkRequest.SerializeToString,
@@ -213,6 +228,26 @@ class WorkflowServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListSchedules(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListWorkers(self, request, context):
+        """The workers that watch any node for work.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetBacklog(self, request, context):
+        """The next two read many runs in batches, between which the runs may change.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetUsage(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -337,6 +372,21 @@ def add_WorkflowServiceServicer_to_server(servicer, server):
                     servicer.ListSchedules,
                     request_deserializer=tallystick_dot_v1_dot_workflow__pb2.ListSchedulesRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_workflow__pb2.ListSchedulesResponse.SerializeToString,
+            ),
+            'ListWorkers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListWorkers,
+                    request_deserializer=tallystick_dot_v1_dot_workflow__pb2.ListWorkersRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_workflow__pb2.ListWorkersResponse.SerializeToString,
+            ),
+            'GetBacklog': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetBacklog,
+                    request_deserializer=tallystick_dot_v1_dot_workflow__pb2.GetBacklogRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_workflow__pb2.GetBacklogResponse.SerializeToString,
+            ),
+            'GetUsage': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetUsage,
+                    request_deserializer=tallystick_dot_v1_dot_workflow__pb2.GetUsageRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_workflow__pb2.GetUsageResponse.SerializeToString,
             ),
             'WatchWork': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchWork,
@@ -705,6 +755,87 @@ class WorkflowService(object):
             '/tallystick.v1.WorkflowService/ListSchedules',
             tallystick_dot_v1_dot_workflow__pb2.ListSchedulesRequest.SerializeToString,
             tallystick_dot_v1_dot_workflow__pb2.ListSchedulesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListWorkers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.WorkflowService/ListWorkers',
+            tallystick_dot_v1_dot_workflow__pb2.ListWorkersRequest.SerializeToString,
+            tallystick_dot_v1_dot_workflow__pb2.ListWorkersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetBacklog(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.WorkflowService/GetBacklog',
+            tallystick_dot_v1_dot_workflow__pb2.GetBacklogRequest.SerializeToString,
+            tallystick_dot_v1_dot_workflow__pb2.GetBacklogResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetUsage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.WorkflowService/GetUsage',
+            tallystick_dot_v1_dot_workflow__pb2.GetUsageRequest.SerializeToString,
+            tallystick_dot_v1_dot_workflow__pb2.GetUsageResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -50,6 +50,11 @@ class WorkflowServiceStub:
     SetSchedule: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.SetScheduleRequest, _workflow_pb2.ScheduleResponse]
     DeleteSchedule: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.DeleteScheduleRequest, _workflow_pb2.ScheduleResponse]
     ListSchedules: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.ListSchedulesRequest, _workflow_pb2.ListSchedulesResponse]
+    ListWorkers: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.ListWorkersRequest, _workflow_pb2.ListWorkersResponse]
+    """The workers that watch any node for work."""
+    GetBacklog: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.GetBacklogRequest, _workflow_pb2.GetBacklogResponse]
+    """The next two read many runs in batches, between which the runs may change."""
+    GetUsage: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.GetUsageRequest, _workflow_pb2.GetUsageResponse]
     WatchWork: _grpc.UnaryStreamMultiCallable[_workflow_pb2.WatchWorkRequest, _workflow_pb2.WatchWorkResponse]
     """The remaining methods are for workers.
 
@@ -92,6 +97,11 @@ class WorkflowServiceAsyncStub(WorkflowServiceStub):
     SetSchedule: _aio.UnaryUnaryMultiCallable[_workflow_pb2.SetScheduleRequest, _workflow_pb2.ScheduleResponse]  # type: ignore[assignment]
     DeleteSchedule: _aio.UnaryUnaryMultiCallable[_workflow_pb2.DeleteScheduleRequest, _workflow_pb2.ScheduleResponse]  # type: ignore[assignment]
     ListSchedules: _aio.UnaryUnaryMultiCallable[_workflow_pb2.ListSchedulesRequest, _workflow_pb2.ListSchedulesResponse]  # type: ignore[assignment]
+    ListWorkers: _aio.UnaryUnaryMultiCallable[_workflow_pb2.ListWorkersRequest, _workflow_pb2.ListWorkersResponse]  # type: ignore[assignment]
+    """The workers that watch any node for work."""
+    GetBacklog: _aio.UnaryUnaryMultiCallable[_workflow_pb2.GetBacklogRequest, _workflow_pb2.GetBacklogResponse]  # type: ignore[assignment]
+    """The next two read many runs in batches, between which the runs may change."""
+    GetUsage: _aio.UnaryUnaryMultiCallable[_workflow_pb2.GetUsageRequest, _workflow_pb2.GetUsageResponse]  # type: ignore[assignment]
     WatchWork: _aio.UnaryStreamMultiCallable[_workflow_pb2.WatchWorkRequest, _workflow_pb2.WatchWorkResponse]  # type: ignore[assignment]
     """The remaining methods are for workers.
 
@@ -203,6 +213,29 @@ class WorkflowServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _workflow_pb2.ListSchedulesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_workflow_pb2.ListSchedulesResponse, _abc.Awaitable[_workflow_pb2.ListSchedulesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListWorkers(
+        self,
+        request: _workflow_pb2.ListWorkersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_workflow_pb2.ListWorkersResponse, _abc.Awaitable[_workflow_pb2.ListWorkersResponse]]:
+        """The workers that watch any node for work."""
+
+    @_abc_1.abstractmethod
+    def GetBacklog(
+        self,
+        request: _workflow_pb2.GetBacklogRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_workflow_pb2.GetBacklogResponse, _abc.Awaitable[_workflow_pb2.GetBacklogResponse]]:
+        """The next two read many runs in batches, between which the runs may change."""
+
+    @_abc_1.abstractmethod
+    def GetUsage(
+        self,
+        request: _workflow_pb2.GetUsageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_workflow_pb2.GetUsageResponse, _abc.Awaitable[_workflow_pb2.GetUsageResponse]]: ...
 
     @_abc_1.abstractmethod
     def WatchWork(

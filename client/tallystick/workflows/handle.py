@@ -13,6 +13,7 @@ from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.json import JSON, check_text
 from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import with_shape, without_shape
+from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick._util.must_await import must_await
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, TallystickError, Unavailable
 from tallystick.runs.json_conversion import Types, sent_shape
@@ -26,7 +27,6 @@ from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import (
     STATUSES,
-    UNSERVED_S,
     OutputEvent,
     RunCancelled,
     RunInfo,
@@ -36,6 +36,7 @@ from tallystick.workflows.values import (
     schedule_info,
     steps_name,
     why_cancelled,
+    why_unserved,
 )
 
 ResultT = TypeVar("ResultT")
@@ -278,9 +279,10 @@ class RunHandle(Generic[ResultT]):
             if found.run.behind:
                 found = await self._store.get(found.run.agent, found.run.behind, is_brief=True)
             if is_unserved(found.run, found.now_unix_ms) and not found.is_paused:
+                why = why_unserved(found.run.workflow, found.run.takers)
                 warn_once(
-                    f"a run of workflow {found.run.workflow} is waited for, but no worker takes it: either all are "
-                    "busy, or none runs that workflow. Start one with client.worker or `tallystick work`"
+                    f"a run of workflow {found.run.workflow} is waited for, but {why}. Start a worker with "
+                    "client.worker or `tallystick work`"
                 )
 
     async def _ended_unix_ms(self) -> int:

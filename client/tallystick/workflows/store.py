@@ -39,10 +39,12 @@ from tallystick.workflows.values import (
     RunInfo,
     RunStatus,
     ScheduleInfo,
+    WorkerInfo,
     WorkersLost,
     run_info,
     schedule_info,
     steps_name,
+    worker_info,
 )
 
 if TYPE_CHECKING:
@@ -116,9 +118,12 @@ class WorkflowStore:
         return answer
 
     async def read(
-        self, method: Callable[[Stub], UnaryUnaryMultiCallable[RequestT, AnswerT]], request: RequestT
+        self,
+        method: Callable[[Stub], UnaryUnaryMultiCallable[RequestT, AnswerT]],
+        request: RequestT,
+        what: str = "a workflow",
     ) -> AnswerT:
-        with needs_upgraded_nodes("a workflow"):
+        with needs_upgraded_nodes(what):
             return await self.calls.read(
                 lambda node: method(node.workflows), request, consistency=Consistency.LINEARIZABLE, timeout_s=None
             )
@@ -388,6 +393,11 @@ class WorkflowStore:
             if not page.next_below:
                 return
             request.below = page.next_below
+
+    async def workers(self) -> list[WorkerInfo]:
+        request = workflow_pb2.ListWorkersRequest(namespace=self.namespace)
+        found = await self.read(lambda stub: stub.ListWorkers, request, "the list of workers")
+        return [worker_info(each) for each in found.workers]
 
     async def resume(self) -> bool:
         return (await self.write(lambda stub: stub.ResumeRuns, workflow_pb2.ResumeRunsRequest())).was_paused

@@ -10,10 +10,8 @@ from typing import Final, Literal, NamedTuple, cast
 
 from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.question_names import is_hold
+from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick.v1 import workflow_pb2
-
-UNSERVED_S: Final = 5.0
-"""A run that has been ready for this many seconds counts as one that no worker takes."""
 
 _LATEST_UNIX_MS: Final = 253_402_214_400_000
 """The last day of the year 9999. Later times don't fit into a `datetime` in every time zone."""
@@ -182,6 +180,26 @@ class ScheduleInfo:
     last_run: str
 
 
+@dataclass(frozen=True, slots=True)
+class WorkerInfo:
+    """A live worker.
+
+    Attributes:
+        name: its name in `RunInfo.worker`, which includes its host and its process id.
+        agents: the agents whose runs it takes, as a prefix and `*`, or as a name.
+        running: the number of runs that it executes.
+        concurrency: how many it executes at most; None for a worker of 0.3.0.
+        connected: when it connected to its present node.
+    """
+
+    name: str
+    workflows: tuple[str, ...]
+    agents: str
+    running: int
+    concurrency: int | None
+    connected: datetime
+
+
 STATUSES: Final = {workflow_pb2.RunStatus.Value(f"RUN_STATUS_{each.name}"): each for each in RunStatus}
 """The status for each number of the wire format."""
 
@@ -205,6 +223,14 @@ def why_cancelled(run: workflow_pb2.RunInfo) -> str:
 def is_unserved(run: workflow_pb2.RunInfo, now_unix_ms: int) -> bool:
     """Return whether a run has been ready for some time, and no worker has taken it."""
     return 0 < run.ready_unix_ms <= now_unix_ms - UNSERVED_S * 1000
+
+
+def why_unserved(workflow: str, takers: workflow_pb2.Takers.ValueType) -> str:
+    """Return why such a run has not been taken. Older nodes don't know which of the two reasons applies."""
+    if takers == workflow_pb2.TAKERS_SOME:
+        return f"all workers for the workflow {workflow} are busy"
+    missing = f"no worker takes it: none runs the workflow {workflow} for this agent"
+    return missing if takers == workflow_pb2.TAKERS_NONE else f"{missing}, or all are busy"
 
 
 def run_info(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> RunInfo:
@@ -241,6 +267,13 @@ def schedule_info(schedule: workflow_pb2.ScheduleInfo) -> ScheduleInfo:
     return ScheduleInfo(*names, schedule.cron, schedule.timezone, to_time(schedule.due_unix_ms), schedule.last_run)
 
 
+def worker_info(worker: workflow_pb2.WorkerInfo) -> WorkerInfo:
+    """Convert a worker."""
+    work, connected = worker.work, to_time(worker.connected_unix_ms)
+    agents = work.agent or f"{work.prefix}*"
+    return WorkerInfo(work.holder, tuple(work.workflows), agents, worker.running, worker.concurrency or None, connected)
+
+
 def _time(unix_ms: int) -> datetime | None:
     return to_time(min(unix_ms, _LATEST_UNIX_MS)) if unix_ms else None
 
@@ -252,14 +285,11 @@ def _detail(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> 
     if is_paused:
         return "the store was restored, and starts nothing until `tallystick run resume`"
     if 0 < run.behind_ready_unix_ms <= now_unix_ms - UNSERVED_S * 1000:
-        return (
-            f"it is behind run {run.behind}, which no worker takes: none runs the workflow {run.behind_workflow} for "
-            "this agent, or all are busy"
-        )
+        return f"it is behind run {run.behind}, which is ready, but {why_unserved(run.behind_workflow, run.takers)}"
     if run.behind:
         return f"it is behind run {run.behind}"
     if is_unserved(run, now_unix_ms):
-        return f"no worker takes it: none runs the workflow {run.workflow} for this agent, or all are busy"
+        return why_unserved(run.workflow, run.takers)
     awaited = [
         *(["a message"] if run.wants_message else []),
         *(f"the answer to question {each}" for each in run.questions[:1]),

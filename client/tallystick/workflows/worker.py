@@ -208,6 +208,7 @@ class Worker:
 
     async def _watch(self) -> None:
         request = workflow_pb2.WatchWorkRequest(work=self._work, wants_holders=self._calls.leases.holders is not None)
+        request.concurrency = min(self._concurrency, 2**32 - 1)
         was_paused = False
         async with aclosing(
             self._store.follow(lambda stub: stub.WatchWork, request, workflow_pb2.WatchWorkResponse)

@@ -18,6 +18,7 @@ from tallystick.v1 import common_pb2, workflow_pb2_grpc
 from tallystick.v1 import workflow_pb2 as pb
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context
+from tallystick_node.api.fleet import FleetMethods
 from tallystick_node.api.headers import Headers
 from tallystick_node.consensus.limits import CLOCKS_AGREE_S
 from tallystick_node.core import checks, limits
@@ -26,6 +27,7 @@ from tallystick_node.core.workflows import inbox, lineage, output, records, runs
 from tallystick_node.core.workflows.records import RunRecord, RunStatus, Schedule, Text, WaitKind, Work
 from tallystick_node.core.workflows.runs import RunsResult
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
+from tallystick_node.peers.workers import LiveWorkers
 from tallystick_node.services.cron import next_time_unix_ms
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items
 from tallystick_node.services.workflow_changes import PROGRESS_S, WorkflowChanges
@@ -56,13 +58,15 @@ _CLAIM_DELAY_MS: Final = round(CLOCKS_AGREE_S * 1000)
 """The leader refuses a command that is older than this."""
 
 
-class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceServicer):
+class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     """Implements `tallystick.v1.WorkflowService`."""
 
     add_to = workflow_pb2_grpc.add_WorkflowServiceServicer_to_server
 
-    def __init__(self, log: ReplicatedLog, reads: StateQueries, headers: Headers, changes: WorkflowChanges) -> None:
-        super().__init__(log, reads, headers)
+    def __init__(
+        self, log: ReplicatedLog, reads: StateQueries, headers: Headers, changes: WorkflowChanges, workers: LiveWorkers
+    ) -> None:
+        super().__init__(log, reads, headers, workers)
         self._rows = reads.workflows
         self._changes = changes
         changes.is_cut_off = lambda: headers.make().age_ms >= CUT_OFF_S * 1000
@@ -114,7 +118,9 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         target = _target(request.agent)
         # Workers count their timers from the time in a brief answer.
         await (self._log.confirm_time if request.is_brief else self._log.catch_up)(calls.timeout_s(context))
-        return self._response(self._find(target, request.id), () if request.is_brief else tuple(Text))
+        response = self._response(self._find(target, request.id), () if request.is_brief else tuple(Text))
+        await self._add_takers(target.namespace, [response.run], response.now_unix_ms)
+        return response
 
     @calls.unary
     async def GetRuns(self, request: pb.GetRunsRequest, context: Context) -> pb.GetRunsResponse:
@@ -138,13 +144,15 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         limit, below = page_items("limit", request.limit), min(request.below, MAX_INTEGER)
         await self._log.catch_up(calls.timeout_s(context))
         found, next_below = self._read(lambda: self._rows.listed(wanted, below, limit))
-        return pb.ListRunsResponse(
+        response = pb.ListRunsResponse(
             header=self._headers.make(),
             runs=[self._info(run) for run in found],
             next_below=next_below,
             now_unix_ms=self._log.unix_ms(),
             is_paused=self._rows.is_paused,
         )
+        await self._add_takers(request.namespace, response.runs, response.now_unix_ms)
+        return response
 
     @calls.streaming
     async def FollowRun(self, request: pb.FollowRunRequest, context: Context) -> AsyncIterator[pb.FollowRunResponse]:
@@ -241,12 +249,16 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
 
     @calls.streaming
     async def WatchWork(self, request: pb.WatchWorkRequest, context: Context) -> AsyncIterator[pb.WatchWorkResponse]:
+        worker = pb.WorkerInfo(
+            work=request.work, concurrency=request.concurrency, connected_unix_ms=self._log.unix_ms()
+        )
         caller = Counter([request.work.run])
         self._callers.update(caller)
         try:
-            async with aclosing(self._watch_work(request, context)) as news:
-                async for each in news:
-                    yield each
+            with self._workers.connected(worker):
+                async with aclosing(self._watch_work(request, context)) as news:
+                    async for each in news:
+                        yield each
         finally:
             self._callers -= caller
 

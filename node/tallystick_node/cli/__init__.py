@@ -38,6 +38,7 @@ _COMMANDS: Final = {
     "namespaces": "List the namespaces that have agents or contexts.",
     "agent": "Inspect and change agents: logs, states, branches.",
     "work": "Execute the runs of workflows until SIGTERM or Ctrl-C.",
+    "worker": "List the live workers.",
     "run": "Start, inspect, check, cancel and retry runs of workflows.",
     "schedule": "List the schedules that start workflows.",
     "questions": "List the open questions of agents, oldest first.",

@@ -11,7 +11,7 @@ from typing import Final
 from nicegui import ui
 
 from tallystick import Client, RunInfo, ScheduleInfo
-from tallystick.workflows.values import UNSERVED_S
+from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick_node.console import formats, limits, paths, rights
 from tallystick_node.console.clients import first_items, unless_too_old
 from tallystick_node.console.view import View

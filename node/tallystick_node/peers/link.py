@@ -53,6 +53,7 @@ class PeerLink:
         is_too_old: the peer reads only versions older than the cluster's, and gets no messages.
         refusal: reason for which the peer refused the last connection, or None.
         has_failed: the last attempt to connect failed, or the last connection broke.
+        channel: the connection, which other calls to the peer may share; None until the link runs.
 
     Args:
         queue: queue for messages; None: one of the default size.
@@ -83,6 +84,7 @@ class PeerLink:
         self.counters: Final = counters or LinkCounters()
         self.is_removed = self.has_failed = False
         self.refusal: Refusal | None = None
+        self.channel: grpc.aio.Channel | None = None
         self._local = local
         self._credentials = credentials
         self._receiver = receiver
@@ -133,7 +135,7 @@ class PeerLink:
 
     async def run(self) -> None:
         """Keep the link open until cancelled."""
-        channel = open_channel(self._host, self.peer_id, self.endpoint, self._credentials)
+        channel = self.channel = open_channel(self._host, self.peer_id, self.endpoint, self._credentials)
         try:
             while True:
                 self._refusal = None

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
+import grpc
+
 from tallystick._util.long_lived import LongLivedTasks
 from tallystick.peer.v1.peer_pb2 import LinkStatus, RaftMessage
 from tallystick_node.consensus.interfaces import Receiver
@@ -71,6 +73,11 @@ class PeerLinks:
     def connected(self) -> frozenset[str]:
         """Peers that have accepted a stream."""
         return frozenset(peer_id for peer_id, link in self._links.items() if link.is_connected)
+
+    @property
+    def channels(self) -> dict[str, grpc.aio.Channel]:
+        """The channel to each connected peer."""
+        return {peer_id: link.channel for peer_id, link in self._links.items() if link.is_connected and link.channel}
 
     @property
     def down(self) -> frozenset[str]:

@@ -57,6 +57,7 @@ from tallystick_node.peers.node_tls import Certificates
 from tallystick_node.peers.plain_members import PlainMembers
 from tallystick_node.peers.servicer import PeerServicer
 from tallystick_node.peers.tcp import FramesPort
+from tallystick_node.peers.workers import LiveWorkers
 from tallystick_node.runtime.data_folder import DataFolder
 from tallystick_node.runtime.member_data import MemberData
 from tallystick_node.runtime.status import NodeStatus
@@ -241,6 +242,7 @@ class NodeParts:
             host=host,
             version=lambda: replica.version,
         )
+        self.workers = LiveWorkers(self._local, self.links, self.peers.admission)
         self.plain_members = PlainMembers(self._local.encryption, self.peers.admission.plain_members.copy, host.clock)
         self.status = self._node_status()
         unlinked = functools.partial(self.member_data.unlinked_voters, self.links, self.peers)
@@ -338,7 +340,7 @@ class NodeParts:
             self.maintenance,
             ErasureServicer(log, reads, headers, self.replica, self.erased_files, self._config, self._host.files),
             ReadServicer(log, reads, headers),
-            WorkflowServicer(log, reads, headers, self.workflow_changes),
+            WorkflowServicer(log, reads, headers, self.workflow_changes, self.workers),
         ]
         return ClientServer(self._host, servicers, self._config.max_concurrent_calls, self.guard, self._interceptors)
 
@@ -359,6 +361,7 @@ class NodeParts:
         # Imported here, so that a node without an HTTP port starts without the modules that only the port needs.
         from tallystick_node.contexts.yjs.room import HubRooms
         from tallystick_node.web.metrics import Metrics, NodeSources
+        from tallystick_node.web.run_metrics import workflow_metrics
         from tallystick_node.web.server import WebServer
 
         contexts = self.contexts
@@ -372,6 +375,7 @@ class NodeParts:
             lambda: self.clients.limit.refused,
             self.guard.refusals.counts,
             lambda: self._log.read_in_steps(self.database.reads.activities.count_unended_runs()),
+            lambda: workflow_metrics(self._log, self.database.reads, self.workers),
         )
         return WebServer(
             HubRooms(contexts.merged, contexts.hub, self.time.unix_ms),

@@ -229,6 +229,7 @@ class Node:
             return None
         server = self._host.make_server(SERVER_OPTIONS)
         self._parts.peers.add_to(server)
+        self._parts.workers.add_to(server)
         self._parts.snapshots.add_to(server)
         self._parts.contexts.exchange.add_to(server)
         if self._config.auto_join:

@@ -91,6 +91,12 @@ OVERVIEW_GAP_EVENTS: Final = 200_000
 AGENTS_SORTED_AT_ONCE: Final = 10_000
 """Agents that a node looks at for a listing with the newest first, before it serves other calls."""
 
+COUNTED_WORKFLOWS: Final = 1000
+"""Workflows that have metrics of their own. Those with ready or planned runs come first."""
+
+RUNS_SUMMED_AT_ONCE: Final = 1000
+"""Runs that a node reads for a backlog or a sum of usage before it serves other calls."""
+
 RUNS_COUNTED_AT_ONCE: Final = 10_000
 """Runs that a node counts for its metrics before it serves other calls."""
 

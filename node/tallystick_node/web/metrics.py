@@ -83,6 +83,7 @@ class NodeSources(NamedTuple):
         refused_writes: numbers of failed proposals, which the node updates.
         access_refusals: numbers of calls, by reason and by whether they were served in a dry run.
         count_runs: returns the numbers of runs that have not ended.
+        of_workflows: returns the metrics of each workflow.
     """
 
     config: NodeConfig
@@ -94,6 +95,7 @@ class NodeSources(NamedTuple):
     refused_calls: Callable[[], int]
     access_refusals: Mapping[tuple[str, bool], int]
     count_runs: Callable[[], Awaitable[Mapping[RunStatus, int]]]
+    of_workflows: Callable[[], Awaitable[list[Metric]]]
 
 
 class Metrics:
@@ -108,9 +110,9 @@ class Metrics:
     async def text(self) -> bytes:
         """Return all metrics in Prometheus' text format."""
         figures = [figures async for figures in self._figures()]
-        runs = await self._of_runs()
+        runs = [await self._of_runs(), *await self._node.of_workflows()]
         registry = CollectorRegistry(auto_describe=False)
-        registry.register(_CollectedMetrics([*self._of_node(), runs, *self._of_worker(), *_of_documents(figures)]))
+        registry.register(_CollectedMetrics([*self._of_node(), *runs, *self._of_worker(), *_of_documents(figures)]))
         return generate_latest(registry)
 
     def _of_node(self) -> Iterator[Metric]:

@@ -208,7 +208,8 @@ CASES: list[Case] = [
         "GetRuns", {**IN, "runs": [{"agent": "one"}, {"agent": "two"}]}, named("read", "one"), named("read", "two")
     ),
     *_cases("TakeMessage", ONE, named("write", "one"), named("read", "one")),
-    *_cases("ListRuns ListSchedules", TEAM, prefixed("read", "team/")),
+    *_cases("ListWorkers GetUsage", IN, whole("read")),
+    *_cases("ListRuns ListSchedules GetBacklog", TEAM, prefixed("read", "team/")),
     *_cases("ListRuns", {**TEAM, "agent": "one"}, named("read", "one"), variant="agent"),
     *_cases("WatchWork ClaimRuns", {"work": TEAM}, prefixed("write", "team/"), prefixed("read", "team/")),
     *_cases(

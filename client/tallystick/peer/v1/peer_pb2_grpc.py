@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from tallystick.peer.v1 import peer_pb2 as tallystick_dot_peer_dot_v1_dot_peer__pb2
+from tallystick.v1 import workflow_pb2 as tallystick_dot_v1_dot_workflow__pb2
 
 GRPC_GENERATED_VERSION = '1.80.0'
 GRPC_VERSION = grpc.__version__
@@ -65,6 +66,11 @@ class PeerServiceStub(object):
                 request_serializer=tallystick_dot_peer_dot_v1_dot_peer__pb2.JoinRequest.SerializeToString,
                 response_deserializer=tallystick_dot_peer_dot_v1_dot_peer__pb2.JoinReply.FromString,
                 _registered_method=True)
+        self.ListWorkers = channel.unary_unary(
+                '/tallystick.peer.v1.PeerService/ListWorkers',
+                request_serializer=tallystick_dot_v1_dot_workflow__pb2.ListWorkersRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_workflow__pb2.ListWorkersResponse.FromString,
+                _registered_method=True)
 
 
 class PeerServiceServicer(object):
@@ -111,6 +117,13 @@ class PeerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListWorkers(self, request, context):
+        """Returns the workers that are connected to this node, from peer version 1.8 on. Metadata as for Link.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PeerServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -138,6 +151,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.Join,
                     request_deserializer=tallystick_dot_peer_dot_v1_dot_peer__pb2.JoinRequest.FromString,
                     response_serializer=tallystick_dot_peer_dot_v1_dot_peer__pb2.JoinReply.SerializeToString,
+            ),
+            'ListWorkers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListWorkers,
+                    request_deserializer=tallystick_dot_v1_dot_workflow__pb2.ListWorkersRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_workflow__pb2.ListWorkersResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -281,6 +299,33 @@ class PeerService(object):
             '/tallystick.peer.v1.PeerService/Join',
             tallystick_dot_peer_dot_v1_dot_peer__pb2.JoinRequest.SerializeToString,
             tallystick_dot_peer_dot_v1_dot_peer__pb2.JoinReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListWorkers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.peer.v1.PeerService/ListWorkers',
+            tallystick_dot_v1_dot_workflow__pb2.ListWorkersRequest.SerializeToString,
+            tallystick_dot_v1_dot_workflow__pb2.ListWorkersResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -6,6 +6,7 @@ isort:skip_file
 from collections import abc as _abc
 from grpc import aio as _aio
 from tallystick.peer.v1 import peer_pb2 as _peer_pb2
+from tallystick.v1 import workflow_pb2 as _workflow_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -50,6 +51,8 @@ class PeerServiceStub:
     """Finds the documents that differ, by comparing digests of ranges and then of single documents."""
     Join: _grpc.UnaryUnaryMultiCallable[_peer_pb2.JoinRequest, _peer_pb2.JoinReply]
     """A node with an empty data folder asks how it may start. Only nodes with auto_join have it. The same metadata."""
+    ListWorkers: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.ListWorkersRequest, _workflow_pb2.ListWorkersResponse]
+    """Returns the workers that are connected to this node, from peer version 1.8 on. Metadata as for Link."""
 
 @_typing.type_check_only
 class PeerServiceAsyncStub(PeerServiceStub):
@@ -73,6 +76,8 @@ class PeerServiceAsyncStub(PeerServiceStub):
     """Finds the documents that differ, by comparing digests of ranges and then of single documents."""
     Join: _aio.UnaryUnaryMultiCallable[_peer_pb2.JoinRequest, _peer_pb2.JoinReply]  # type: ignore[assignment]
     """A node with an empty data folder asks how it may start. Only nodes with auto_join have it. The same metadata."""
+    ListWorkers: _aio.UnaryUnaryMultiCallable[_workflow_pb2.ListWorkersRequest, _workflow_pb2.ListWorkersResponse]  # type: ignore[assignment]
+    """Returns the workers that are connected to this node, from peer version 1.8 on. Metadata as for Link."""
 
 class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
     """The protocol between nodes. Each node dials every other node and sends on its own ordered stream, so a pair of nodes
@@ -123,5 +128,13 @@ class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.JoinReply, _abc.Awaitable[_peer_pb2.JoinReply]]:
         """A node with an empty data folder asks how it may start. Only nodes with auto_join have it. The same metadata."""
+
+    @_abc_1.abstractmethod
+    def ListWorkers(
+        self,
+        request: _workflow_pb2.ListWorkersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_workflow_pb2.ListWorkersResponse, _abc.Awaitable[_workflow_pb2.ListWorkersResponse]]:
+        """Returns the workers that are connected to this node, from peer version 1.8 on. Metadata as for Link."""
 
 def add_PeerServiceServicer_to_server(servicer: PeerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

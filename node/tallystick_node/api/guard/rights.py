@@ -331,6 +331,9 @@ RIGHTS: Final[Mapping[str, Row]] = {
         SetSchedule=_agent(WRITE),
         DeleteSchedule=_agent(WRITE),
         ListSchedules=_prefix(READ),
+        ListWorkers=_whole(READ),
+        GetBacklog=lambda request: _named_or_prefix(request, READ),
+        GetUsage=_whole(READ),
         WatchWork=_watch_work,
         ClaimRuns=_with_runs(
             lambda request: _named_or_prefix(request.work, WRITE, READ), lambda request: request.work.namespace

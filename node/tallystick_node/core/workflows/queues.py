@@ -83,6 +83,7 @@ def end_run(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, no
         run._replace(status=status, has_turn=False, ready_unix_ms=0, ended_unix_ms=now, last_seq=log.seq if log else 0)
     )
     save_text(tables, run, Text.RESULT, result, now)
+    rows.note_end(run, status)
     rows.save_mark(run, Mark.RESERVED, ())
     events = release(tables, run, now, actor)
     if status is not RunStatus.FAILED:  # A retry still needs the answers.

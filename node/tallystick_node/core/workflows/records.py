@@ -355,6 +355,10 @@ class WorkflowTables(Protocol):
         """Return whether a worker executes any run."""
         ...
 
+    def note_end(self, run: RunRecord, status: RunStatus) -> None:
+        """Count the end of a run for the node's metrics. This is no part of the state."""
+        ...
+
     def note_lost_worker(self, run: RunRecord, *, has_expired: bool) -> None:
         """Remember for the node's log that the lease of a running run has ended. This is no part of the state."""
         ...

@@ -54,6 +54,7 @@ from tallystick_node.storage.state.payloads import PayloadQueries
 from tallystick_node.storage.state.rebuild import check_end, rebuild
 from tallystick_node.storage.state.replays import Replays
 from tallystick_node.storage.state.retention import RetentionQueries
+from tallystick_node.storage.state.run_figures import RunFigures
 from tallystick_node.storage.state.schemas import SchemaQueries
 from tallystick_node.storage.state.steps import StepQueries
 from tallystick_node.storage.state.tables import SqlTables
@@ -179,6 +180,7 @@ class StateQueries:
         self.registry = SchemaQueries(sql, tables, tables.schemas)
         self.replays = Replays(sql, tables, past_states)
         self.activities = ActivityQueries(sql)
+        self.run_figures = RunFigures(sql, tables.workflows)
         self.timelines = TimelineQueries(sql, self.leases)
 
     def drop_states(self) -> None:

@@ -8,7 +8,7 @@ format 4 for as long as an older node may have to read a copy of it. Format 6 ad
 from __future__ import annotations
 
 import hashlib
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any, Final, NamedTuple, TypeVar, cast
@@ -33,6 +33,7 @@ from tallystick_node.core.workflows.records import (
 )
 from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
+from tallystick_node.storage.limits import COUNTED_WORKFLOWS
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
 from tallystick_node.storage.state.due_rows import DUE_SCHEDULES, QUEUED_RUNS, TIMED_RUNS, DueRows, Timed
@@ -170,6 +171,7 @@ class SqlWorkflowTables:
         may_have_pending: whether cancels or wake-ups may be pending. It saves two queries after most changes, and
             whoever finds that there are none clears it.
         lost_workers: the runs whose loss of a worker has yet to be logged, and whether their leases have expired.
+        ends: how many runs have ended since the node started, by namespace and workflow.
     """
 
     def __init__(self, sql: SqliteConnection, flush: Callable[[], None]) -> None:
@@ -186,6 +188,7 @@ class SqlWorkflowTables:
         self.exist = self.may_have_pending = self._is_indexed = False
         self.woken = 0
         self.lost_workers: Final = deque[tuple[RunRecord, bool]](maxlen=_LOSSES_KEPT)
+        self.ends: Final[dict[tuple[str, str], Counter[RunStatus]]] = {}
 
     def reset(self) -> None:
         """Load what is kept in memory from the database."""
@@ -372,6 +375,13 @@ class SqlWorkflowTables:
 
     def note_lost_worker(self, run: RunRecord, *, has_expired: bool) -> None:
         self.lost_workers.append((run, has_expired))
+
+    def note_end(self, run: RunRecord, status: RunStatus) -> None:
+        name = run.namespace, run.workflow
+        self.ends[name] = self.ends.pop(name, None) or Counter()
+        self.ends[name][status] += 1
+        if len(self.ends) > COUNTED_WORKFLOWS:
+            del self.ends[next(iter(self.ends))]
 
     def holders(self, namespace: str, limit: int) -> Sequence[str]:
         """Return the workers that execute runs."""
