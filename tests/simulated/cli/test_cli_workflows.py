@@ -267,3 +267,65 @@ async def test_show_has_the_warning_about_a_repeated_effect(cluster, client, say
     async with client.worker(deploys.deployed):
         await run.result()
     assert "may happen twice" in (await says(cluster, "run", "show", "a", run.id)).out
+
+
+@tallystick.workflow
+async def fails_until_mended(agent, text):
+    if "mended" not in happened:
+        raise ValueError(text)
+    await note(text)
+
+
+@pytest.mark.slow
+@simulated()
+async def test_recent_failures_are_retried_in_their_order_after_a_question(cluster, client, says, monkeypatch):
+    retry = ("run", "retry", "--since", "20s", "--error", "ValueError: busy")
+    async with client.worker(fails_until_mended):
+        await client.agent("a").start(fails_until_mended, "busy long ago")
+        await asyncio.sleep(30)
+        runs = [await client.agent("a").start(fails_until_mended, text) for text in ("busy 1", "other", "busy 2")]
+        await has_status(runs[-1], "failed")
+        happened.append("mended")
+        listed = (await says(cluster, "run", "list", "--until", "20s")).out
+        assert "ValueError: busy long ago" in listed and "busy 1" not in listed
+
+        unasked = await says(cluster, *retry)
+        assert unasked.code == ExitCode.USAGE and "2  fails_until_mended, failed" in unasked.err
+        monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
+        monkeypatch.setattr("click.termui.visible_prompt_func", lambda _: "n")
+        assert "nothing was changed" in (await says(cluster, *retry)).err
+        monkeypatch.setattr("click.termui.visible_prompt_func", lambda _: "y")
+        assert (await says(cluster, *retry)).out.strip() == "Changed 2 of 2 runs."
+        await runs[-1].result()
+    assert happened == ["mended", "busy 1", "busy 2"]
+    assert json.loads((await says(cluster, *retry, "--json")).out) == {"matched": 0, "changed": 0}
+
+
+@pytest.mark.slow
+@simulated()
+async def test_a_cancel_of_a_whole_queue_lets_none_of_it_begin(cluster, client, says):
+    async with client.worker(listen, echo):
+        first, other = await client.agent("a/1").start(listen), await client.agent("b").start(listen)
+        queued = [await client.agent("a/1").start(echo, number) for number in range(3)]
+        await has_status(other, "waiting")
+        for wrong in ([], ["b"], ["b", other.id, "--since", "1h"], ["--status", "done"], ["--since", "soon"]):
+            assert (await says(cluster, "run", "cancel", *wrong, "--yes")).code == ExitCode.USAGE
+        assert "4 of 4" in (await says(cluster, "run", "cancel", "--prefix", "a/", "--force", "--yes")).out
+    assert [await run.status() for run in (first, *queued, other)] == ["cancelled"] * 4 + ["waiting"]
+    assert [(await run.info()).started for run in queued] == [None] * 3
+
+
+@pytest.mark.slow
+@simulated()
+async def test_held_runs_are_resolved_together_and_a_refused_one_is_named(cluster, client, says):
+    deploys.code.prompt, deploys.code.hangs = "old", False
+    run, resolve = (
+        await deploys.before_deploy(client, deploys.refund),
+        ("run", "resolve", "keep", "--since=1d", "--yes"),
+    )
+    async with client.worker(deploys.deployed, strict=True):
+        await deploys.is_held(run)
+        refused = await says(cluster, *resolve, "--call", "unknown")
+        assert refused.code == ExitCode.REFUSED and f"skipped run {run.id}" in refused.err
+        assert (await says(cluster, *resolve)).out == "Changed 1 of 1 run.\n"
+        assert await run.result() == "old"

@@ -10,20 +10,26 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import click
 
-from tallystick import JSON, Denied, RunInfo, RunStatus, Undecided
+from tallystick import JSON, Client, Denied, RunInfo, RunStatus, Undecided
 from tallystick._model import json_records
+from tallystick._shared.calls import calls_of
 from tallystick._util.printable import one_line, printable
 from tallystick.workflows.arguments import Input
-from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick.workflows.store import WorkflowStore
+from tallystick_node.cli.confirm import YES
+from tallystick_node.cli.connection import AGENT, Connection, complete_agent, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.json_input import read_argument
 from tallystick_node.cli.output import indented_json, write_json
-from tallystick_node.cli.run.listing import RUN_ID, check_done, describe
+from tallystick_node.cli.run.listing import check_done, describe
+from tallystick_node.cli.run.selection import Selection, change_all, selection_options
 from tallystick_node.cli.units import parse_time, read_duration
 
 if TYPE_CHECKING:
     from tallystick import RunHandle
 
+_OPTIONAL_AGENT: Final = click.argument("name", metavar="[AGENT]", required=False, shell_complete=complete_agent)
+_OPTIONAL_ID: Final = click.argument("run_id", metavar="[ID]", required=False)
 _OPTIONS_OF_START: Final = frozenset({"id", "at", "timeout", "if_busy"})
 _NOTICE_S: Final = 6.0
 """After this long, a command that waits says why. By then the store knows whether any worker takes the run."""
@@ -144,21 +150,47 @@ async def _ended(handle: RunHandle[JSON]) -> RunInfo:
 
 
 @click.command()
-@AGENT
-@RUN_ID
+@_OPTIONAL_AGENT
+@_OPTIONAL_ID
 @click.option("--force", is_flag=True, help="End the runs at once, without their workers. Nothing is cleaned up.")
 @click.option(
     "--descendants",
     is_flag=True,
     help="Cancel all open descendants, also planned ones and those of a run that has ended.",
 )
+@selection_options
+@YES
 @connection_options
-def cancel(connection: Connection, name: str, run_id: str, *, force: bool, descendants: bool) -> None:
-    """Cancel a run and its children.
+def cancel(
+    connection: Connection,
+    name: str | None,
+    run_id: str | None,
+    selection: Selection,
+    *,
+    force: bool,
+    descendants: bool,
+    yes: bool,
+) -> None:
+    """Cancel a run and its children, or all open runs that the filters select.
 
     A queued run ends at once. A run that has begun ends when a worker has executed its cleanup code.
+
+    \b
+    Examples:
+      tallystick run cancel greeter r1
+      tallystick run cancel --workflow greet --status queued
     """
-    asyncio.run(_cancel(connection, name, run_id, force=force, descendants=descendants))
+
+    async def change(client: Client, run: RunInfo) -> None:
+        await client.agent(run.agent).get_run(run.id).cancel(force=force, descendants=descendants)
+
+    if single := selection.single(name, run_id):
+        asyncio.run(_cancel(connection, *single, force=force, descendants=descendants))
+        return
+    if not (descendants and selection.statuses):
+        selection = selection.among("queued", "running", "waiting", "held")
+    # If the oldest came first, each cancel would let the next run of its agent begin.
+    asyncio.run(change_all(connection, selection, "Cancel", change, yes=yes, oldest_first=False))
 
 
 async def _cancel(connection: Connection, name: str, run_id: str, *, force: bool, descendants: bool) -> None:
@@ -171,15 +203,31 @@ async def _cancel(connection: Connection, name: str, run_id: str, *, force: bool
 
 
 @click.command()
-@AGENT
-@RUN_ID
+@_OPTIONAL_AGENT
+@_OPTIONAL_ID
+@selection_options
+@YES
 @connection_options
-def retry(connection: Connection, name: str, run_id: str) -> None:
-    """Queue a failed run again.
+def retry(connection: Connection, name: str | None, run_id: str | None, selection: Selection, *, yes: bool) -> None:
+    """Queue a failed run again, or all failed runs that the filters select.
 
     The run keeps the results of its finished steps, and forgets only the error that ended it.
+
+    \b
+    Examples:
+      tallystick run retry greeter r1
+      tallystick run retry --since 1h --error RateLimitError
     """
-    asyncio.run(_retry(connection, name, run_id))
+
+    async def change(client: Client, run: RunInfo) -> None:
+        # With the listed count, nothing happens to a run that its parent or a person has retried meanwhile.
+        calls = calls_of(client)
+        await WorkflowStore(calls, client.namespace, calls.actor).retry(run.agent, run.id, run.retries)
+
+    if single := selection.single(name, run_id):
+        asyncio.run(_retry(connection, *single))
+    else:
+        asyncio.run(change_all(connection, selection.among("failed"), "Retry", change, yes=yes))
 
 
 async def _retry(connection: Connection, name: str, run_id: str) -> None:
@@ -190,21 +238,40 @@ async def _retry(connection: Connection, name: str, run_id: str) -> None:
 
 
 @click.command()
-@AGENT
-@RUN_ID
+@click.argument("names", metavar="[AGENT ID]", nargs=-1, shell_complete=complete_agent)
 @click.argument("decision", type=click.Choice(["keep", "repeat"], case_sensitive=False))
 @click.option("--call", metavar="NAME", help="The stored call that the new one replaces, if several fit.")
+@selection_options
+@YES
 @connection_options
 def resolve(
-    connection: Connection, name: str, run_id: str, decision: Literal["keep", "repeat"], call: str | None
+    connection: Connection,
+    names: Sequence[str],
+    decision: Literal["keep", "repeat"],
+    call: str | None,
+    selection: Selection,
+    *,
+    yes: bool,
 ) -> None:
-    """Let a held run continue.
+    """Let a held run continue, or all held runs that the filters select.
 
     A strict run is held if its replay would repeat an effect with other arguments. With `keep`, the new call gets the
     result of the stored one. With `repeat`, the call is made with a new effect key, so the effect happens again.
     `tallystick run list --status held` shows the held runs.
+
+    \b
+    Examples:
+      tallystick run resolve cashier r1 keep
+      tallystick run resolve keep --workflow refund
     """
-    asyncio.run(_resolve(connection, name, run_id, decision, call))
+
+    async def change(client: Client, run: RunInfo) -> None:
+        await client.agent(run.agent).get_run(run.id).resolve(decision, call=call)
+
+    if single := selection.single(*names):
+        asyncio.run(_resolve(connection, *single, decision, call))
+    else:
+        asyncio.run(change_all(connection, selection.among("held"), "Resolve", change, yes=yes))
 
 
 async def _resolve(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
 
@@ -18,9 +18,10 @@ from tallystick._util.printable import one_line
 from tallystick.runs.identity import ONCE
 from tallystick.secrets.escaping import as_written
 from tallystick_node.cli.agent.steps import step_table
-from tallystick_node.cli.connection import AGENT, Connection, complete_agent, connection_options
+from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
+from tallystick_node.cli.run.selection import Selection, selection_options
 
 if TYPE_CHECKING:
     from tallystick import Agent
@@ -30,43 +31,29 @@ RUN_ID: Final = click.argument("run_id", metavar="ID")
 _HEAD: Final = ("agent", "id", "workflow", "status", "created", "ended", "detail")
 _STYLES: Final = {RunStatus.RUNNING: "yellow", RunStatus.DONE: "green", RunStatus.FAILED: "red"}
 _VALUE_CHARS: Final = 2000
+_ERROR_CHARS: Final = 200
 
 
 @click.command("list")
-@click.option(
-    "--status", "statuses", type=click.Choice([*(each.value for each in RunStatus), "held"]), multiple=True,
-    help="Only runs with this status. Held runs also count as waiting. May be repeated.",
-)  # fmt: skip
-@click.option("--workflow", default="", metavar="NAME", help="Only runs of this workflow.")
-@click.option("--agent", default="", metavar="AGENT", shell_complete=complete_agent, help="Only runs of this agent.")
-@click.option("--prefix", default="", help="Only runs of the agents whose names begin with this.")
+@selection_options
 @click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Maximum number of runs.")
 @connection_options
-def list_runs(
-    connection: Connection, statuses: Sequence[str], workflow: str, agent: str, prefix: str, limit: int
-) -> None:
+def list_runs(connection: Connection, selection: Selection, limit: int) -> None:
     """List runs, the newest first.
 
-    If a run is not running, the list says why. With --json, each run is one line of JSON.
+    If a run has failed or is not running, the list says why. With --json, each run is one line of JSON.
 
     \b
     Examples:
-      tallystick run list --status failed
+      tallystick run list --status failed --since 1h
       tallystick run list --agent greeter
     """
-    if agent and prefix:
-        raise click.UsageError("use only one of --agent and --prefix")
-    asyncio.run(_list(connection, statuses, workflow, agent, prefix, limit))
+    asyncio.run(_list(connection, selection, limit))
 
 
-async def _list(
-    connection: Connection, statuses: Sequence[str], workflow: str, agent: str, prefix: str, limit: int
-) -> None:
+async def _list(connection: Connection, selection: Selection, limit: int) -> None:
     rows, count = [], 0
-    async with (
-        connection.open() as client,
-        aclosing(client.runs(status=statuses, workflow=workflow, agent=agent, prefix=prefix)) as runs,
-    ):
+    async with connection.open() as client, aclosing(selection.runs(client, errors=not connection.as_json)) as runs:
         async for run in runs:
             if (count := count + 1) > limit:
                 break
@@ -86,7 +73,7 @@ def _row(run: RunInfo) -> list[Text]:
         cell(run.status, _STYLES.get(run.status, "")),
         time_cell(run.created),
         cell("-") if run.ended is None else time_cell(run.ended),
-        cell(run.detail),
+        cell(run.error[:_ERROR_CHARS] or run.detail),
     ]
 
 
