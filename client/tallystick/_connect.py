@@ -76,8 +76,8 @@ def connect(
         observe: Whether each mutation records which other agents and contexts this client has read. If unrelated
             requests share the client, pass `"task"` to record only the reads of the current task, or of the current
             thread with `tallystick.sync`.
-        tracing: Give each call within an OpenTelemetry span a span of its own, which the nodes continue. This needs the
-            extra `otel`.
+        tracing: Make OpenTelemetry spans for runs, for their steps, and for each call within a span of your program. A
+            run continues the trace in which it was started. This needs the extra `otel`.
         store_key: A key of 32 bytes, also accepted as Base64 or hex, that encrypts a store in a folder, outboxes and
             local copies of contexts. Unencrypted files are converted when they are opened. The default is the variable
             `TALLYSTICK_STORE_KEY` if it is set. The value `"plain"` means no encryption.

@@ -3789,6 +3789,11 @@ class SyncWorker:
         """The name of this worker, as `RunInfo.worker` and the leases of its agents show it."""
         return self._inner.holder
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether the worker isn't stopping, and has heard from a cluster with a leader in the last 15 seconds."""
+        return self._inner.is_ready
+
     def wait(self) -> None:
         """Wait until the worker has stopped.
 

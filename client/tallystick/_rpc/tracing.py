@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from contextvars import ContextVar
 from typing import Any, Final
 
 from opentelemetry import trace
 from opentelemetry.context import Context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from tallystick._model.json import JSON
 from tallystick._rpc.calls import AnswerT, Calls, Method, RequestT
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import Retry
@@ -22,36 +24,65 @@ from tallystick.v1 import common_pb2, lease_pb2
 
 PROPAGATOR: Final = TraceContextTextMapPropagator()
 
+IN_WORKER: Final = ContextVar("tallystick_in_worker", default=False)
+"""Set in the tasks of a worker and its runs, whose calls would bury the spans of the steps."""
+TRACE_BEGAN_UNIX_MS: Final = ContextVar("tallystick_trace_began", default=0)
+"""When the first run of the current trace was started. Children inherit it, so that no trace is endless."""
+BEGAN: Final = "began_unix_ms"
+
 _RENEWALS: Final = (lease_pb2.RenewLeaseRequest, lease_pb2.RenewLeasesRequest)
 """Sent in the background, for all leases of a client: they belong to no trace."""
 
 _tracer: Final = trace.get_tracer("tallystick", __version__)
 
 
+def client_tracer() -> trace.Tracer:
+    """Return the tracer of all the client's spans."""
+    return _tracer
+
+
+def mark_failed(span: trace.Span, error: BaseException) -> None:
+    """Record only the reason or the class of an error, since its message may quote a value."""
+    ours = next((each for each in (error, error.__context__) if isinstance(each, TallystickError)), None)
+    span.set_attribute("error.type", type(error).__name__ if ours is None else str(ours.reason))
+    span.set_status(trace.StatusCode.ERROR)
+
+
 @contextlib.contextmanager
 def start_span(
     tracer: trace.Tracer, name: str, kind: trace.SpanKind, parent: Context | None = None
 ) -> Iterator[trace.Span]:
-    """Run a block in a span. Of an error it records only the reason, since its message may quote a value."""
+    """Run a block in a span, which records an error as `mark_failed` does."""
     with tracer.start_as_current_span(
         name, parent, kind, record_exception=False, set_status_on_exception=False
     ) as span:
         try:
             yield span
         except Exception as error:
-            ours = next((each for each in (error, error.__context__) if isinstance(each, TallystickError)), None)
-            span.set_attribute("error.type", type(error).__name__ if ours is None else str(ours.reason))
-            span.set_status(trace.StatusCode.ERROR)
+            mark_failed(span, error)
             raise
 
 
 class TracedCalls(Calls):
     """Calls that get a span, retries included, if they are made within a span that is being recorded."""
 
+    is_tracing = True
+
+    def trace_of_start(self, given: JSON = None) -> JSON:
+        """Return the current span as it is stored with a run. Outside a span, return `given` or a new one."""
+        carrier: dict[str, JSON] = {}
+        PROPAGATOR.inject(carrier)
+        if not (carrier or given):  # Otherwise each execution of the run would have a trace of its own.
+            with start_span(_tracer, "tallystick.start", trace.SpanKind.PRODUCER):
+                PROPAGATOR.inject(carrier)
+        if carrier and (began_unix_ms := TRACE_BEGAN_UNIX_MS.get()):
+            carrier[BEGAN] = began_unix_ms
+        return carrier or given
+
     async def _unary(
         self, method: Method[RequestT, AnswerT], request: RequestT, retry: Retry, **options: Any
     ) -> AnswerT:
-        if not trace.get_current_span().is_recording() or isinstance(request, _RENEWALS):
+        if IN_WORKER.get() or not trace.get_current_span().is_recording() or isinstance(request, _RENEWALS):
             return await super()._unary(method, request, retry, **options)
         operation = type(request).__name__.removesuffix("Request")
         with start_span(_tracer, f"tallystick.{operation}", trace.SpanKind.CLIENT) as span:

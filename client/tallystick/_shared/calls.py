@@ -14,6 +14,7 @@ from tallystick._model.events import (
     Event,
     MutationEvent,
 )
+from tallystick._model.json import JSON
 from tallystick._model.log import Mutation
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.session import Session
@@ -36,6 +37,7 @@ class ClientCalls(Calls):
     trackers: ReadTracker | TaskReadTrackers
     leases: ClientLeases
     has_previews: bool
+    is_tracing = False
     guard: Guard | None
     """Redacts secrets; None unless the program asked for that."""
     store_keys: StoreKeys
@@ -49,6 +51,10 @@ class ClientCalls(Calls):
     def observing(self) -> ReadTracker:
         """What was read: by this client, or by the current task."""
         return self.trackers.current()
+
+    def trace_of_start(self, given: JSON = None) -> JSON:
+        """Return the trace to store with a run. A client without tracing only passes on the one that it was given."""
+        return given
 
     def outgoing(self, agent: str, mutations: Sequence[Mutation]) -> Sequence[Mutation]:
         """Return mutations as they are sent: with the schema versions of this program, and without secrets."""

@@ -1,6 +1,7 @@
 """The routes for runs of workflows, their output, messages and questions."""
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator
 from typing import Annotated
 from urllib.parse import quote
@@ -10,6 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from tallystick._model import json_records
+from tallystick._model.json import JSON
 from tallystick._model.question_names import is_hold
 from tallystick._rpc.cancellation import cancel_all
 from tallystick.errors import Invalid, NotFound, Reason, Unavailable
@@ -38,6 +40,8 @@ from tallystick.workflows.values import RunStatus
 
 router = APIRouter(route_class=StrictRoute)
 
+_TRACEPARENT = re.compile("[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
+_TRACESTATE = re.compile("[ -~]{1,512}")
 _OPTIONS_OF_START = {"id", "at", "timeout", "if_busy"}
 
 
@@ -57,11 +61,20 @@ async def start_run(
 
     async def start(if_busy: IfBusy) -> str:
         options = start_request(ref, body.workflow, run_id, at, body.timeout_s, if_busy)
-        return await store.start(options, body.args, body.kwargs, is_large=len(text) > limits.SMALL_BODY_BYTES)
+        is_large = len(text) > limits.SMALL_BODY_BYTES
+        return await store.start(options, body.args, body.kwargs, _trace_of(request), is_large=is_large)
 
     started = await auth_of(request).start(request, agent, run_id, body.if_busy, start)
     location = f"runs/{quote(started, safe='')}"  # It is relative, so it holds behind any proxy.
     return answer({"agent": agent, "id": started}, status=202, headers={"Location": location})
+
+
+def _trace_of(request: Request) -> JSON:
+    """Return the W3C trace context of a request. As that standard asks, a malformed header is ignored."""
+    parent, state = request.headers.get("traceparent", ""), ",".join(request.headers.getlist("tracestate"))
+    if not _TRACEPARENT.fullmatch(parent):
+        return None
+    return {"traceparent": parent, **({"tracestate": state} if _TRACESTATE.fullmatch(state) else {})}
 
 
 @router.get("/v1/runs", response_model=models.RunPage)

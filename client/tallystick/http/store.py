@@ -64,13 +64,19 @@ class Store:
         return run
 
     async def start(
-        self, request: workflow_pb2.StartRunRequest, args: Iterable[JSON], kwargs: Mapping[str, JSON], *, is_large: bool
+        self,
+        request: workflow_pb2.StartRunRequest,
+        args: Iterable[JSON],
+        kwargs: Mapping[str, JSON],
+        trace: JSON,
+        *,
+        is_large: bool,
     ) -> str:
         """Store a run and return its id. Converting large arguments takes seconds, so a thread does that."""
 
         def convert() -> tuple[bytes, bytes]:
             named = {name: Input(value) for name, value in kwargs.items()}
-            return self._starts.texts_of(stored_call(request.workflow, [Input(each) for each in args], named)[1])
+            return self._starts.texts_of(stored_call(request.workflow, [Input(each) for each in args], named)[1], trace)
 
         request.id = request.id or self._starts.calls.runtime.new_key()[-20:]
         texts = await asyncio.to_thread(convert) if is_large else convert()

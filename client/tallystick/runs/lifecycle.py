@@ -7,7 +7,7 @@ import inspect
 import itertools
 import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -159,7 +159,8 @@ class Runs:
                 found = _Found(next_run(identity_of(found.name), ended_name(found.name)))
             name, log = found.name, self._log(found)
             guard, module = self._agent.steps.results.guard, module_name(function)
-            replay = Replay(
+            replay_class, span = self._tracing(function)
+            replay = replay_class(
                 self._agent.name,
                 name,
                 log,
@@ -178,7 +179,7 @@ class Runs:
             self._scope = scope = Scope(run)
             call = RunCall(scope)
             try:
-                with watching_threads():
+                with watching_threads(), span:
                     try:
                         yield call
                     finally:
@@ -203,6 +204,14 @@ class Runs:
             if child is not None:
                 await child.keep(name, call.result)
             await self._end(name, log, lease, may_have_questions=asking.has_asked or _has_questions(lease))
+
+    def _tracing(self, function: object) -> tuple[type[Replay], AbstractContextManager[object]]:
+        """Return the class of a run's replay, and the span of its execution if the client has tracing."""
+        if not self._writer.calls.is_tracing:
+            return Replay, nullcontext()
+        from tallystick.runs.tracing import TracedReplay, span_of
+
+        return TracedReplay, span_of("run", getattr(function, "__name__", type(function).__name__), self._key)
 
     async def _end(self, name: str, log: AgentLog, lease: RunLease | None = None, *, may_have_questions: bool) -> None:
         """Withdraw the questions of a run and record its end, which also releases `lease` if the run has that."""

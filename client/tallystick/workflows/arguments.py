@@ -5,13 +5,15 @@ ignore. Both are objects whose keys are the position of an argument, or `=` and 
 
     shapes   the shapes of the arguments, as JSON text, so that they add no nesting (`runs/shapes.py`)
     inputs   the arguments that came over HTTP or from the command line, each with its `Input.text`
+
+So may `trace`, which has the W3C `traceparent` and `tracestate` of the span in which the run was started.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 import orjson
 
@@ -19,6 +21,8 @@ from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped
 from tallystick.runs.json_conversion import Types, sent_shape
+
+TRACE: Final = "trace"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +64,10 @@ class Arguments(NamedTuple):
         details = {key: each for key, each in {"shapes": shapes, "inputs": inputs}.items() if each}
         return cls(identity, cast("dict[str, JSON]", details), args, kwargs)
 
+    def in_trace(self, trace: JSON) -> Arguments:
+        """Return a copy that names the trace of the run's start, if there is one."""
+        return self._replace(details=self.details | {TRACE: trace}) if trace else self
+
     def to_store(self) -> JSON:
         """Return the JSON to store. A replay doesn't call this, so it isn't refused what an earlier version allowed.
 
@@ -88,7 +96,7 @@ def without_details(stored: JSON) -> JSON:
     """Return stored arguments as people and programs are shown them."""
     if not isinstance(stored, dict):
         return stored
-    return {key: each for key, each in stored.items() if key not in ("shapes", "inputs")}
+    return {key: each for key, each in stored.items() if key not in (TRACE, "shapes", "inputs")}
 
 
 def _by_place(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:

@@ -110,6 +110,8 @@ class Execution:
         on_change: called when `needs_worker` has become false.
     """
 
+    replay_class = Replay
+
     def __init__(
         self,
         stored: workflow_pb2.RunInfo,
@@ -146,7 +148,7 @@ class Execution:
         runtime, name = self._calls.runtime, steps_name(stored.token)
         test = UNDER_TEST.get()
         answer = test.answer if test else lambda *args: self.waits.answer(*args)
-        self._replay = Replay(agent.name, name, self._agent_log, self.gate, runtime.rng, self._calls.guard)
+        self._replay = self.replay_class(agent.name, name, self._agent_log, self.gate, runtime.rng, self._calls.guard)
         asking = Asking(self.agent, self._replay, runtime.unix_ms, answer, stored.token)
         submit = blocking.submit if blocking else None
         self.run: Final = Run(self.agent, self._replay, asking, submit, workflow=workflow.name, execution=self)

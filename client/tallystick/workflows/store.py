@@ -146,8 +146,9 @@ class WorkflowStore:
         request = workflow_pb2.RunRequest(agent=self.ref(agent), id=run_id, is_brief=is_brief)
         return await self.read(lambda stub: stub.GetRun, request)
 
-    def texts_of(self, arguments: Arguments) -> tuple[bytes, bytes]:
+    def texts_of(self, arguments: Arguments, trace: JSON = None) -> tuple[bytes, bytes]:
         """Return the JSON text that identifies a run, and that with its details if it has any."""
+        arguments = arguments.in_trace(self.calls.trace_of_start(trace))
         stored = arguments.to_store()
         return self.values.text(arguments.identity), self.values.text(stored) if arguments.details else b""
 

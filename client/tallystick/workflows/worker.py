@@ -48,6 +48,8 @@ CLAIMED_AT_ONCE: Final = 50
 """Maximum number of runs that one request claims."""
 
 _LOOK_FOR_DEAD_S: Final = 0.2
+_CONTACT_S: Final = 15.0
+"""A node sends each worker a message about every five seconds."""
 _HEAD_START_S: Final = 0.1
 _OUTDATED_S: Final = 60.0
 """After it has left a run to newer code, an idle worker gives the others a head start for this long."""
@@ -96,6 +98,8 @@ class Worker:
         self._cancelled: frozenset[int] = frozenset()
         self._other_holders: Sequence[str] = ()
         self._is_strict = strict
+        self._execution_class = Execution
+        self._in_contact_s = -math.inf
         self._has_work = self._is_work_announced = False
         self._unanswered: workflow_pb2.ClaimRunsRequest | None = None
         self._last_run = ""
@@ -131,6 +135,11 @@ class Worker:
     def holder(self) -> str:
         """The name of this worker, as `RunInfo.worker` and the leases of its agents show it."""
         return self._work.holder
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the worker isn't stopping, and has heard from a cluster with a leader in the last 15 seconds."""
+        return not self._is_stopping and self._calls.runtime.clock() - self._in_contact_s < _CONTACT_S
 
     async def wait(self) -> None:
         """Wait until the worker has stopped.
@@ -169,6 +178,10 @@ class Worker:
             return min(done, key=tasks.index).result()
 
     async def _serve(self) -> None:
+        if self._calls.is_tracing:
+            from tallystick.workflows.tracing import trace_worker
+
+            self._execution_class = trace_worker()
         holders, writer = self._calls.leases.holders, OutputWriter(self._store)
         if holders is not None:
             holders.add(self.holder)
@@ -217,6 +230,7 @@ class Worker:
                 if new.is_paused and not was_paused:
                     logger.warning("the store was restored, and starts no run until `tallystick run resume`")
                 was_paused = new.is_paused
+                self._in_contact_s = self._calls.runtime.clock() - new.header.age_ms / 1000
                 self._has_work = self._is_work_announced = new.has_work
                 self._cancelled = frozenset(new.cancelled)
                 self._other_holders = [each for each in new.holders if each != self.holder]
@@ -279,7 +293,7 @@ class Worker:
         calls, store, ref = self._calls, self._store, self._store.ref(run.agent)
         log = self._open_log(store, run.agent)
         lease = ClaimedLease(calls.leases, ref, log.fence, store.actor, self.holder, self._ttl_s, run.epoch, sent_s)
-        execution = Execution(
+        execution = self._execution_class(
             run,
             self._workflows[run.workflow],
             log,

@@ -84,6 +84,7 @@ class Clients(Faults):
         secrets: Iterable[SecretSource | SubjectKeys] = (),
         redact: bool = False,
         store_key: str | bytes | None = None,
+        tracing: bool = False,
     ) -> Client:
         """Return a real client on the simulated network. It knows all nodes, or at first only the given ones.
 
@@ -96,7 +97,7 @@ class Clients(Faults):
             identity: in place of that of the cluster's other clients.
             name: makes the client an end of links, so that a fault can concern it alone. Clients may share a name.
             history: records the client's operations, for the checkers.
-            secrets: as for `tallystick.connect`, like `redact` and `store_key`.
+            secrets: as for `tallystick.connect`, like `redact`, `store_key` and `tracing`.
 
         Raises:
             ValueError: the name is that of a node, or of a client at another place.
@@ -110,6 +111,7 @@ class Clients(Faults):
             actor=actor,
             schemas=schemas,
             secrets=secrets,
+            tracing=tracing,
             redact=redact,
             store_key=store_key,
             observe=observe,
