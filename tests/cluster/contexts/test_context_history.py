@@ -80,7 +80,7 @@ async def test_edited_looked_back_at_and_restored(cluster: LocalCluster) -> None
             await shows(there, lambda content: content == {"notes": "hello", "tasks": {"t1": "open"}})
             assert not await here.restore(1)
             causes = [edit.cause async for edit in here.history(actor="ann")]
-            assert causes[-2:] == ["as it was reviewed", "from the start"]
+            assert causes[-3:] == ["as it was reviewed", "from the start", "restore"]
 
 
 async def test_a_schema_that_is_none_is_refused(cluster: LocalCluster) -> None:

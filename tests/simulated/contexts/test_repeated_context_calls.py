@@ -54,6 +54,19 @@ def test_a_repeated_restore_keeps_later_edits_and_restores(own_key: str | None) 
     run(scenario)
 
 
+def test_an_undecided_restore_without_a_key_that_changed_nothing_keeps_later_edits() -> None:
+    async def scenario(client: Client) -> None:
+        async with client.context("plan") as plan:
+            plan.text("notes").set("a")
+            await plan.save_version("a")
+            error = await lost_answer(client, "RestoreContext", plan.restore("a"))
+            plan.text("notes").set("later")
+            assert not await plan.restore("a", idempotency_key=error.metadata["idempotency_key"])
+            assert plan.to_json() == {"notes": "later"}
+
+    run(scenario)
+
+
 def test_a_repeated_restore_that_changed_nothing_keeps_later_edits() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect_via("a") as client, client.context("plan") as plan:

@@ -651,7 +651,6 @@ class Restore(_message.Message):
     SCHEMA_FIELD_NUMBER: _builtins.int
     DRAWS_WRITER_FIELD_NUMBER: _builtins.int
     ONLY_LOOKS_UP_FIELD_NUMBER: _builtins.int
-    MAY_REPEAT_FIELD_NUMBER: _builtins.int
     content: _builtins.bytes
     """a named version: the whole document as an update"""
     writer: _builtins.int
@@ -663,8 +662,6 @@ class Restore(_message.Message):
     """write under a random id chosen by the worker"""
     only_looks_up: _builtins.bool
     """change nothing: `merged` is set if this restore was made before"""
-    may_repeat: _builtins.bool
-    """remember the request even if it changes no content"""
     @_builtins.property
     def id(self) -> _peer_pb2.ContextId: ...
     @_builtins.property
@@ -683,11 +680,10 @@ class Restore(_message.Message):
         schema: _builtins.bytes = ...,
         draws_writer: _builtins.bool = ...,
         only_looks_up: _builtins.bool = ...,
-        may_repeat: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "content", b"content", "edit", b"edit", "id", b"id", "to", b"to"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "content", b"content", "draws_writer", b"draws_writer", "edit", b"edit", "id", b"id", "may_repeat", b"may_repeat", "now_unix_ms", b"now_unix_ms", "only_looks_up", b"only_looks_up", "schema", b"schema", "to", b"to", "writer", b"writer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "content", b"content", "draws_writer", b"draws_writer", "edit", b"edit", "id", b"id", "now_unix_ms", b"now_unix_ms", "only_looks_up", b"only_looks_up", "schema", b"schema", "to", b"to", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_to: _TypeAlias = _typing.Literal["at", "content"]  # noqa: Y015
     _WhichOneofArgType_to: _TypeAlias = _typing.Literal["to", b"to"]  # noqa: Y015

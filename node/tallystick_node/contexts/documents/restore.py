@@ -48,7 +48,7 @@ KEPT_REQUESTS: Final = 32
 _RESTORED_BEFORE: Final = "restored_before"
 """The mark that names those before the last one. Older nodes compare `RESTORED` as a whole, so it has only the last."""
 _UNCHANGED: Final = "restored_unchanged"
-"""The mark that names the last restores that had a key and found the content as they wanted it."""
+"""The mark that names the last restores that found the content as they wanted it."""
 
 
 class Restorer:
@@ -156,7 +156,7 @@ def _restore_roots(copy: Crdt, wanted: Crdt, restore: worker_pb2.Restore) -> boo
         if earlier := _requests(marks)[: KEPT_REQUESTS - 1]:
             marks[_RESTORED_BEFORE] = " ".join(earlier)
         marks[RESTORED] = request
-    elif restore.may_repeat:
+    elif restore.draws_writer:  # Its answer may be lost, and the repetition must not undo later edits.
         marks = copy.doc.get(RESERVED_ROOT, type=Map)
         marks[_UNCHANGED] = " ".join([request, *_requests(marks, (_UNCHANGED,))][:KEPT_REQUESTS])
     return bool(changes)

@@ -369,7 +369,7 @@ class DocumentService:
         try:
             if request.may_repeat and restore.draws_writer:
                 unanswered = await self.fetch_from_members(document, caller.timeout_s / 2, request.writer)
-                restore.may_repeat, restore.only_looks_up = True, bool(unanswered)
+                restore.only_looks_up = bool(unanswered)
             done = await self._hub.restore(document, restore)
         finally:
             self.restoring.remove((record.guid, request.writer))
