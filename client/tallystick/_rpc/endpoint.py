@@ -319,6 +319,10 @@ class Endpoints:
         for endpoint in self._known.values():
             endpoint.intercept = wrap
 
+    def overlap(self, other: Endpoints) -> bool:
+        """Return whether two clients share a node, and so a cluster."""
+        return self is other or not self._known.keys().isdisjoint(other._known)
+
     def __contains__(self, address: str) -> bool:
         return address in self._known
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from tallystick._rpc.calls import Calls
@@ -15,13 +15,28 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Writer:
-    """A run of a workflow. `token` is "" once it has ended or was suspended, for the tasks that it leaves behind."""
+    """A run of a workflow. `token` is "" once it has ended or was suspended, for the tasks that it leaves behind.
+
+    Attributes:
+        unchecked: what it has done that no node can refuse for it, each with whether a warning has said so.
+    """
 
     calls: Calls
     namespace: str
     token: str
     has_lost_lease: Callable[[], bool]
-    was_warned: bool = False
+    unchecked: dict[str, bool] = field(default_factory=dict)
+
+    def warn_of_unchecked(self) -> None:
+        """Warn once of each kind of write that may outlast the erasure of the run."""
+        for what in [what for what, was_warned in list(self.unchecked.items()) if not was_warned]:
+            self.unchecked[what] = True
+            logger.warning(
+                "a run in namespace %s that %s has lost its lease. Those writes are kept, so if the run's agent was "
+                "erased, look for its data there",
+                self.namespace,
+                what,
+            )
 
 
 WRITER: Final[ContextVar[Writer | None]] = ContextVar("tallystick_writer", default=None)
@@ -30,20 +45,13 @@ WRITER: Final[ContextVar[Writer | None]] = ContextVar("tallystick_writer", defau
 def for_run(calls: Calls, namespace: str) -> str:
     """Return the token of the calling code's run, or "" if it has none in this namespace of this cluster."""
     writer = WRITER.get()
-    return writer.token if writer and writer.namespace == namespace and is_same_cluster(calls, writer.calls) else ""
+    is_own = writer and writer.namespace == namespace and calls.endpoints.overlap(writer.calls.endpoints)
+    return writer.token if writer and is_own else ""
 
 
-def warn_of_late_edit() -> None:
-    """Warn once if the calling code's run may be gone. Edits of a context merge, so no node can refuse just these."""
-    if (writer := WRITER.get()) and writer.token and not writer.was_warned and writer.has_lost_lease():
-        writer.was_warned = True
-        logger.warning(
-            "a run in namespace %s edits a shared context after it has lost its lease. The edit is kept, so if the "
-            "run's agent was erased, look for its data in the context",
-            writer.namespace,
-        )
-
-
-def is_same_cluster(one: Calls, other: Calls) -> bool:
-    """Return whether two clients share a node."""
-    return not {each.address for each in one.endpoints.all()}.isdisjoint(each.address for each in other.endpoints.all())
+def record_unchecked(what: str) -> None:
+    """Record a write that is merged or queued with those of others, and warn if the calling code's run may be gone."""
+    if (writer := WRITER.get()) and writer.token:
+        writer.unchecked.setdefault(what, False)
+        if writer.has_lost_lease():
+            writer.warn_of_unchecked()

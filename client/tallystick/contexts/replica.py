@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, NoReturn
 import pycrdt
 
 from tallystick._model.json import JSON
-from tallystick._rpc.for_run import warn_of_late_edit
+from tallystick._rpc.for_run import record_unchecked
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.contexts.change_events import ChangeCollector
 from tallystick.contexts.changes import Change, differences
@@ -332,7 +332,7 @@ class Replica:
         self._check_usable()
         self._check()
         _ = self.writer
-        warn_of_late_edit()
+        record_unchecked("edits a shared context")
 
     def _check_usable(self) -> None:
         if self._is_broken:

@@ -15,6 +15,7 @@ from tallystick._model import convert
 from tallystick._model.causality import Observed, observed
 from tallystick._model.listings import BranchInfo, LeaseInfo
 from tallystick._model.log import Consistency, DecidedMutation, Mutation, Revision, Snapshot
+from tallystick._rpc.for_run import for_run
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, Reason, TallystickError
 from tallystick.history.agent_like import AgentLike
@@ -122,6 +123,7 @@ class LogClient:
             Unavailable, Undecided: send it again.
         """
         request = state_pb2.AppendRequest.FromString(attempt)
+        request.for_run = for_run(self._calls, self._ref.namespace)
         answer = await self._calls.write(
             lambda node: node.state.Append, request, key=request.idempotency_key, timeout_s=timeout_s
         )

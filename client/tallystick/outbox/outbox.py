@@ -22,6 +22,7 @@ from typing import Final, Self, TypeVar
 from tallystick._model.json import JSON
 from tallystick._model.log import Mutation, Operation, Snapshot
 from tallystick._rpc.cancellation import run_uncancelled
+from tallystick._rpc.for_run import record_unchecked
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.retry import wait_s
 from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError, Unavailable, Undecided
@@ -39,6 +40,7 @@ DEFAULT_PATIENCE_S: Final = 2.0
 
 _REBASE: Final = "rebase"
 
+_QUEUES: Final = "queues appends in an outbox"
 _OUT_OF_REACH: Final = (Unavailable, Undecided)
 
 
@@ -183,6 +185,7 @@ class Outbox:
             try:
                 number = await run_uncancelled(self._add(made))
                 if self._write_back or not self.is_online:
+                    record_unchecked(_QUEUES)
                     self._wake.set()
                     return Written(number, None)
                 async with self._busy:
@@ -191,6 +194,7 @@ class Outbox:
                     ):
                         return await self._send_added(number)
             except asyncio.CancelledError:
+                record_unchecked(_QUEUES)
                 self._wake.set()  # the entry is stored, and the background task sends it
                 raise
 
@@ -297,6 +301,7 @@ class Outbox:
             if self._auto_offline:
                 self._cut_off = True
                 self._wake.set()
+                record_unchecked(_QUEUES)
                 await run_uncancelled(self._entries.mark_offline(number))
                 return Written(number, None)
             if isinstance(error, Undecided):

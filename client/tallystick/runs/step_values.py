@@ -152,6 +152,7 @@ step_of: Final = Fields()(
     revision=convert.revision,
     result_json="result",
     error=_error,
+    omit=("input_digest",),
     refused_change_json="refused_change",
 )
 

@@ -89,6 +89,7 @@ class StepInfo(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     REFUSED_CHANGE_FIELD_NUMBER: _builtins.int
     PREVIEW_FIELD_NUMBER: _builtins.int
+    INPUT_DIGEST_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     status: Global___StepStatus.ValueType
     attempt: _builtins.int
@@ -110,6 +111,8 @@ class StepInfo(_message.Message):
     """if completed: a refused state change, as submitted, until it is applied"""
     preview: _builtins.str
     """if ended: its arguments in short, if the client sent them; empty unless requested"""
+    input_digest: _builtins.bytes
+    """only with `lasting`, and empty if retention has removed its begin"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision:
         """revision of its newest mutation"""
@@ -136,10 +139,11 @@ class StepInfo(_message.Message):
         error: Global___StepError | None = ...,
         refused_change: _builtins.bytes = ...,
         preview: _builtins.str = ...,
+        input_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "attempt", b"attempt", "begun_seq", b"begun_seq", "begun_unix_ms", b"begun_unix_ms", "effect_key", b"effect_key", "ended_seq", b"ended_seq", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "error", b"error", "name", b"name", "preview", b"preview", "refused_change", b"refused_change", "result", b"result", "revision", b"revision", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "attempt", b"attempt", "begun_seq", b"begun_seq", "begun_unix_ms", b"begun_unix_ms", "effect_key", b"effect_key", "ended_seq", b"ended_seq", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "error", b"error", "input_digest", b"input_digest", "name", b"name", "preview", b"preview", "refused_change", b"refused_change", "result", b"result", "revision", b"revision", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -481,6 +485,8 @@ class ListStepsRequest(_message.Message):
     WITH_RESULTS_FIELD_NUMBER: _builtins.int
     RESULTS_ONLY_FIELD_NUMBER: _builtins.int
     AS_LISTS_FIELD_NUMBER: _builtins.int
+    LASTING_FIELD_NUMBER: _builtins.int
+    FIRST_WITH_FIELD_NUMBER: _builtins.int
     after: _builtins.str
     """last step name of the previous page; steps are sorted by name"""
     limit: _builtins.int
@@ -495,6 +501,14 @@ class ListStepsRequest(_message.Message):
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
     def options(self) -> _common_pb2.ReadOptions: ...
+    @_builtins.property
+    def lasting(self) -> Global___LastingSteps:
+        """Each of the next two selects the steps in place of `after`, and without results. Older nodes ignore them."""
+
+    @_builtins.property
+    def first_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the first step with each of these prefixes; at most 1000"""
+
     def __init__(
         self,
         *,
@@ -505,14 +519,42 @@ class ListStepsRequest(_message.Message):
         with_results: _builtins.bool = ...,
         results_only: _builtins.bool = ...,
         as_lists: _builtins.bool = ...,
+        lasting: Global___LastingSteps | None = ...,
+        first_with: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "options", b"options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "lasting", b"lasting", "options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "agent", b"agent", "as_lists", b"as_lists", "limit", b"limit", "options", b"options", "results_only", b"results_only", "with_results", b"with_results"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "agent", b"agent", "as_lists", b"as_lists", "first_with", b"first_with", "lasting", b"lasting", "limit", b"limit", "options", b"options", "results_only", b"results_only", "with_results", b"with_results"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListStepsRequest: _TypeAlias = ListStepsRequest  # noqa: Y015
+
+@_typing.final
+class LastingSteps(_message.Message):
+    """The attempts at steps whose names belong to no run, the newest first."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    BEFORE_SEQ_FIELD_NUMBER: _builtins.int
+    since_unix_ms: _builtins.int
+    """only those that began at this time or later"""
+    before_seq: _builtins.int
+    """`begun_seq` of the last step of the previous page; 0 for the first page"""
+    def __init__(
+        self,
+        *,
+        since_unix_ms: _builtins.int = ...,
+        before_seq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_seq", b"before_seq", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LastingSteps: _TypeAlias = LastingSteps  # noqa: Y015
 
 @_typing.final
 class ListStepsResponse(_message.Message):
@@ -523,7 +565,10 @@ class ListStepsResponse(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
+    IS_SELECTED_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
+    is_selected: _builtins.bool
+    """the node has used `lasting` or `first_with`"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -544,10 +589,11 @@ class ListStepsResponse(_message.Message):
         more: _builtins.bool = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
         results: _abc.Iterable[_builtins.bytes] | None = ...,
+        is_selected: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "more", b"more", "names", b"names", "results", b"results", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "is_selected", b"is_selected", "more", b"more", "names", b"names", "results", b"results", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -186,6 +186,7 @@ class RunInfo(_message.Message):
     HAS_RUN_BEFORE_FIELD_NUMBER: _builtins.int
     HAS_NO_DELAYS_FIELD_NUMBER: _builtins.int
     IS_FREE_OF_PAUSE_FIELD_NUMBER: _builtins.int
+    HAS_NO_LASTING_STEPS_FIELD_NUMBER: _builtins.int
     ARGUMENTS_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
     BEHIND_WORKFLOW_FIELD_NUMBER: _builtins.int
@@ -229,11 +230,13 @@ class RunInfo(_message.Message):
     has_run_before: _builtins.bool
     """it was claimed before, so it may have steps"""
     has_no_delays: _builtins.bool
-    """The next two save the client a read. Older nodes never set them.
+    """The next three save the client a read. Older nodes never set them.
     it waits, and has no step `tallystick.delay` that would say why
     """
     is_free_of_pause: _builtins.bool
     """in the answer to a claim: nobody has asked to pause its agent"""
+    has_no_lasting_steps: _builtins.bool
+    """in the answer to a later claim: the names of all its agent's steps belong to runs"""
     arguments: _builtins.bytes
     """Listings leave out the next two. Both are JSON.
     {"args": [...], "kwargs": {...}}
@@ -286,6 +289,7 @@ class RunInfo(_message.Message):
         has_run_before: _builtins.bool = ...,
         has_no_delays: _builtins.bool = ...,
         is_free_of_pause: _builtins.bool = ...,
+        has_no_lasting_steps: _builtins.bool = ...,
         arguments: _builtins.bytes = ...,
         result: _builtins.bytes = ...,
         behind_workflow: _builtins.str = ...,
@@ -295,7 +299,7 @@ class RunInfo(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "cancel", b"cancel", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "cancel", b"cancel", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1764,6 +1768,7 @@ class EndRunRequest(_message.Message):
     READ_SEQ_FIELD_NUMBER: _builtins.int
     UNSEEN_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    HAS_GIVEN_UP_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     status: Global___RunStatus.ValueType
@@ -1771,6 +1776,8 @@ class EndRunRequest(_message.Message):
     read_seq: _builtins.int
     """the oldest state that the run has read, plus 1; 0: it has read none"""
     actor: _builtins.str
+    has_given_up: _builtins.bool
+    """it has failed for good, so a start with `continues` begins a new run"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -1788,10 +1795,11 @@ class EndRunRequest(_message.Message):
         read_seq: _builtins.int = ...,
         unseen: _abc.Iterable[_builtins.str] | None = ...,
         actor: _builtins.str = ...,
+        has_given_up: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "epoch", b"epoch", "number", b"number", "read_seq", b"read_seq", "result", b"result", "status", b"status", "unseen", b"unseen"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "epoch", b"epoch", "has_given_up", b"has_given_up", "number", b"number", "read_seq", b"read_seq", "result", b"result", "status", b"status", "unseen", b"unseen"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

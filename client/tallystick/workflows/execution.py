@@ -135,7 +135,7 @@ class Execution:
         self.is_free_of_pause: Final = stored.is_free_of_pause
         self.children: Final = FailedChildren(self.store, stored)
         self.is_end_stored = False
-        self._was_stopped = False
+        self._was_stopped = self._has_given_up = False
         self._writer = Writer(self.store.calls, self.store.namespace, stored.token, lambda: lease.is_lost)
         self._calls: ClientCalls = self.store.calls
         self._agent_log = log
@@ -189,6 +189,9 @@ class Execution:
                 await self._load()
                 with self._agent_log.fence.renewed_in_step(WORKFLOW):
                     await self._end(*await self._run_code())
+            with suppress(TallystickError):
+                if self._writer.token and self._writer.unchecked and await self._is_gone():
+                    self._writer.warn_of_unchecked()
         finally:
             if not self.run.has_ended:
                 self.abandon()
@@ -395,7 +398,7 @@ class Execution:
         await self._replay.notes.write()
         raised, own = error, own_frames(error)
         if isinstance(error, GiveUp):
-            error = error.error
+            error, self._has_given_up = error.error, True
         if not isinstance(error, Exception):
             error = RuntimeError(f"workflow {self._workflow.name} ended with {type(error).__name__}")
         what = error_line(error, self._calls.guard, raised)
@@ -436,6 +439,7 @@ class Execution:
             result=await self.store.values.store(result, None),
             read_seq=0 if self._oldest_read is None else self._oldest_read + 1,
             unseen=() if status == workflow_pb2.RUN_STATUS_FAILED else self.waits.unseen(),  # A retry gets them.
+            has_given_up=self._has_given_up,
             actor=self.store.actor,
         )
         async with self.gate.write():  # A pause writes under the run's lease, which this ends.

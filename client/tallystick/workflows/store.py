@@ -19,7 +19,7 @@ from tallystick._model.shaped import without_shape
 from tallystick._model.step_names import prefix_of_delays
 from tallystick._rpc.call_limits import RUNS_READ
 from tallystick._rpc.calls import AnswerT, RequestT
-from tallystick._rpc.for_run import for_run, is_same_cluster
+from tallystick._rpc.for_run import for_run
 from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
 from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
@@ -96,7 +96,7 @@ class WorkflowStore:
 
     def is_same(self, other: WorkflowStore) -> bool:
         """Return whether both reach the same namespace of the same cluster."""
-        return self.namespace == other.namespace and is_same_cluster(self.calls, other.calls)
+        return self.namespace == other.namespace and self.calls.endpoints.overlap(other.calls.endpoints)
 
     async def load(self, text: bytes) -> JSON:
         """Return a stored value as the program gets it."""

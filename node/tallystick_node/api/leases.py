@@ -63,6 +63,7 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
         return lease_pb2.RunStart(
             steps=[] if page.more else [_run_step(record, end) for record, end in page.items],
             has_all_steps=not page.more,
+            may_have_lasting_steps=self._reads.steps.has_lasting(target) and not self._reads.steps.ends_run(target),
             seq=self._reads.steps.last_seq(target),
             is_pause_asked=pause is not None and pause.is_held,
             has_questions=bool(self._reads.agents(target.namespace, prefix_of_questions(target.agent), "", 1).items),

@@ -15,7 +15,8 @@ from tallystick_node.api.calls import Context, read_options
 from tallystick_node.api.headers import Headers
 from tallystick_node.api.logs import catch_up_for_adds, check_adds
 from tallystick_node.consensus.replica import Replica
-from tallystick_node.core.checks import check_name, check_target
+from tallystick_node.core import limits
+from tallystick_node.core.checks import check_count, check_name, check_target
 from tallystick_node.core.leases import ReleaseLease
 from tallystick_node.core.logs import MutationEvent
 from tallystick_node.core.steps import (
@@ -236,6 +237,8 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             check_name("after", after)
         await self._log.ready(read_options(request.options, context))
         items = page_items("limit", request.limit)
+        if request.HasField("lasting") or request.first_with:
+            return self._selected_steps(target, request, items)
         if request.results_only:
             results = self._log.read_or_stop(lambda: steps.results(target, after, items))
             if request.as_lists:
@@ -274,6 +277,23 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
         if request.preview:
             await self._log.wait_version(Since.DEFERRED_BEGINS, "the preview of a step", calls.timeout_s(context))
 
+    def _selected_steps(
+        self, target: Target, request: step_pb2.ListStepsRequest, items: int
+    ) -> step_pb2.ListStepsResponse:
+        steps, wanted = self._reads.steps, request.lasting
+        check_count("first_with", len(request.first_with), limits.PAGE_ITEMS)
+        response = step_pb2.ListStepsResponse(header=self._headers.make(), is_selected=True)
+        if request.first_with:
+            first = self._log.read_or_stop(lambda: steps.first_with(target, request.first_with))
+            response.steps.extend(self._step(target, record, None) for record in first)
+            return response
+        found = self._log.read_or_stop(lambda: steps.lasting(target, wanted.since_unix_ms, wanted.before_seq, items))
+        for record, input_digest in found:
+            response.steps.append(self._step(target, record, None))
+            response.steps[-1].input_digest = input_digest
+        response.more = len(found) == items
+        return response
+
     def _step(self, target: Target, record: StepRecord, end: MutationEvent | None) -> step_pb2.StepInfo:
         info = _info(record, effect_key=effect_key(self._replica.effects_id, target, record))
         if end is not None and record.status.is_completed:
@@ -302,5 +322,14 @@ _info: Final = messages.fields(
     given=("effect_key",),
     revision=("", lambda record: messages.revision(record.ended_position or record.begun_position)),
     status=lambda status: int(StepStatus.COMPLETED if status.is_completed else status),
-    omit=("effect_origin", "begun_position", "ended_position", "result", "error", "refused_change", "preview"),
+    omit=(
+        "effect_origin",
+        "begun_position",
+        "ended_position",
+        "result",
+        "error",
+        "refused_change",
+        "preview",
+        "input_digest",
+    ),
 )

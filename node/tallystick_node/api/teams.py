@@ -180,7 +180,9 @@ class TeamServicer(calls.StoreServicer, team_pb2_grpc.TeamServiceServicer):
         """Delete agents, atomically with the parts of `request` and under its key. The command's time is set here."""
         await self._log.wait_version(Since.REMOVALS, "deleting several agents at once", timeout_s)
         transaction = self._transaction(request, command.actor) if request.parts else None
-        command = replace(command, time_unix_ms=self._log.unix_ms(), transaction=transaction)
+        command = replace(
+            command, time_unix_ms=self._log.unix_ms(), transaction=transaction, for_run=self._for_run(request.for_run)
+        )
         command = with_key(command, request.idempotency_key)
         encode_command(command)  # refuses what does not depend on state before the schema checks
         return await self._checks.transact_and_delete(command, [part.mutations for part in request.parts], timeout_s)

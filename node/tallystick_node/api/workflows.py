@@ -450,6 +450,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             request.read_seq,
             tuple(request.unseen),
             calls.actor(context, request.actor),
+            has_given_up=request.has_given_up and self._is_upgraded,
         )
         return await self._submit(command, context)
 
@@ -534,6 +535,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             infos.append(self._info(run, tuple(Text) if left_bytes > 0 else ()))
             asked = Target(run.namespace, pause_request(run.agent, run.target.branch))
             infos[-1].is_free_of_pause = not self._read(partial(self._is_held, asked))
+            if run.claims > 1:
+                infos[-1].has_no_lasting_steps = not self._read(partial(self._reads.steps.has_lasting, run.target))
             left_bytes -= infos[-1].ByteSize()
         return infos
 

@@ -44,6 +44,7 @@ class DeleteAgents:
         transaction: has no idempotency key, and possibly no mutations.
         is_batch: delete the first agents of the only prefix, instead of refusing too many.
         after: with `is_batch`, only agents whose names sort after this one.
+        for_run: as in `Append`.
     """
 
     time_unix_ms: int
@@ -55,6 +56,7 @@ class DeleteAgents:
     actor: str = ""
     is_batch: bool = False
     after: str = ""
+    for_run: str = ""
 
     def check(self) -> None:
         checks.check_actor(self.actor)
@@ -101,6 +103,7 @@ def delete_agents(tables: Tables, command: DeleteAgents) -> Applied:
     known = find_receipt(tables, name, command.idempotency)
     if known is not None:
         return Applied(_replay(tables, command, known))
+    checks.find_writer(tables, command.namespace, command.for_run)
     logs, more = _select(tables, command)
     _check(tables, command, logs)
     done = TransactionResult(before, ())

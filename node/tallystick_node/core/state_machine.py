@@ -121,7 +121,9 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         ),
         _command(logs.Checkpoint, logs.take_checkpoint, expected_hash=Since.EXPECTED_HASHES),
         _command(logs.DeleteAgent, logs.delete_agent),
-        _command(agent_deletions.DeleteAgents, agent_deletions.delete_agents, Since.REMOVALS),
+        _command(
+            agent_deletions.DeleteAgents, agent_deletions.delete_agents, Since.REMOVALS, for_run=Since.RUN_LIFECYCLE
+        ),
         _command(checkpoint_deletions.DeleteCheckpoints, checkpoint_deletions.delete_checkpoints, Since.REMOVALS),
         _command(copies.CopyAgent, copies.copy_agent, Since.COPIES),
         _command(erasures.EraseAgent, erasures.erase_agent, Since.ERASURE, keeps_keys=Since.ERASED_KEYS),
@@ -187,7 +189,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
             ends=Since.RUN_LIFECYCLE,
             wakes_on_failure=Since.RUN_LIFECYCLE,
         ),
-        _command(runs.EndRun, runs.end, Since.WORKFLOWS),
+        _command(runs.EndRun, runs.end, Since.WORKFLOWS, has_given_up=Since.RUN_LIFECYCLE),
         _command(runs.CancelRun, runs.cancel, Since.WORKFLOWS, descendants=Since.RUN_LIFECYCLE),
         _command(runs.PassOnChanges, runs.pass_on_changes, Since.WORKFLOWS),
         _command(runs.RetryRun, runs.retry, Since.WORKFLOWS),

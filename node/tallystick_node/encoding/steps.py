@@ -8,6 +8,7 @@ step there may be a description of its refused change, and before either the pre
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -40,6 +41,7 @@ CALL: Final = "tallystick.call"
 PREVIEW_BYTES: Final = 800
 """Maximum size of the preview of a step's arguments, in UTF-8."""
 _PREVIEW: Final = "preview"
+_END_OF_RUN: Final = re.compile(rb'{"step":"run::[^"]+\.ended"')
 _NULL: Final = b"null"
 _REFUSED_CHANGE: Final = "refused_change"
 _parse_mutation: Final = state_pb2.Mutation.FromString
@@ -67,6 +69,17 @@ def step_begun_mutation(
     if input_digest:
         payload["input_digest"] = input_digest.hex()
     return _mutation(STEP_BEGUN, orjson.dumps(payload), cause, observed)
+
+
+def input_digest_of(raw: bytes) -> bytes:
+    """Return the digest in a mutation of `step_begun_mutation`, which may be empty."""
+    return bytes.fromhex(orjson.loads(_parse_mutation(raw).payload or b"{}").get("input_digest", ""))
+
+
+def is_end_of_run(raw: bytes) -> bool:
+    """Return whether a mutation completes the step that ends a plain run."""
+    message = _parse_mutation(raw)
+    return message.kind == STEP_COMPLETED and _END_OF_RUN.match(message.payload) is not None
 
 
 def call_mutation(payload: bytes) -> Mutation:

@@ -303,3 +303,80 @@ async def test_an_erased_run_that_edits_a_context_warns_once(cluster, client, ca
         await client.agent("a").erase()
         await has_happened("ended")
     assert caplog.text.count("edits a shared context") == 1
+
+
+async def erased_during(client, before, after):
+    """Erase a run whose step is between two functions."""
+
+    @tallystick.step
+    async def work():
+        await before()
+        happened.append("begun")
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(100)
+        try:
+            await after()
+        except tallystick.StaleOwner:
+            happened.append("refused")
+        happened.append("ended")
+
+    @tallystick.workflow
+    async def works(agent):
+        await work()
+
+    async with client.worker(works):
+        run = await client.agent("a").start(works)
+        await has_happened("begun")
+        await run.cancel(force=True)
+        await client.agent("a").erase()
+        await has_happened("ended")
+
+
+@simulated()
+async def test_an_erased_run_deletes_no_agent_in_a_transaction(cluster, client):
+    async def delete():
+        async with client.transaction() as team:
+            team.agent("other").delete()
+
+    await erased_during(client, lambda: client.agent("other").update({"n": 1}), delete)
+    assert "refused" in happened and await client.agent("other").get_state() == {"n": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_offline", [False, True])
+@simulated()
+async def test_an_outbox_refuses_an_erased_run_or_warns(cluster, client, tmp_path, caplog, is_offline):
+    async with client.agent("other").outbox(tmp_path / "outbox") as outbox:
+        before = outbox.go_offline if is_offline else outbox.flush
+        await erased_during(client, before, lambda: outbox.append(tallystick.ops.set("/town", "Leeds")))
+    assert "queues appends" in caplog.text if is_offline else "refused" in happened
+    assert await client.agent("other").get_state() == {}
+
+
+@pytest.mark.slow
+@simulated(contexts=True)
+async def test_an_erased_run_warns_of_edits_from_before_it_noticed(cluster, client, caplog):
+    async def edit():
+        async with client.context("plan") as plan:
+            plan.map("m")["early"] = 1
+
+    await erased_during(client, edit, lambda: asyncio.sleep(0))
+    assert caplog.text.count("edits a shared context") == 1
+
+
+@simulated()
+async def test_agent_run_begins_a_new_run_after_give_up(cluster, client):
+    @tallystick.workflow
+    async def saga(agent):
+        await note("reserved")
+        try:
+            await use_provider(0)
+        except ConnectionError as error:
+            raise tallystick.GiveUp(error) from error
+
+    with pytest.raises(ConnectionError):
+        await client.agent("a").run(saga)
+    happened.append("repaired")
+    await client.agent("a").run(saga)
+    assert happened.count("reserved") == 2
+    assert [each.status async for each in client.runs()] == ["done", "failed"]

@@ -1818,12 +1818,15 @@ class DeleteAgents(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     IS_BATCH_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    FOR_RUN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     actor: _builtins.str
     is_batch: _builtins.bool
     """delete the first agents of the only prefix, instead of refusing too many"""
     after: _builtins.str
     """with `is_batch`: only agents whose names sort after this one"""
+    for_run: _builtins.str
+    """as in Append"""
     @_builtins.property
     def agents(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedAgent]: ...
     @_builtins.property
@@ -1847,10 +1850,11 @@ class DeleteAgents(_message.Message):
         actor: _builtins.str = ...,
         is_batch: _builtins.bool = ...,
         after: _builtins.str = ...,
+        for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "after", b"after", "agents", b"agents", "idempotency", b"idempotency", "is_batch", b"is_batch", "namespace", b"namespace", "prefixes", b"prefixes", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "after", b"after", "agents", b"agents", "for_run", b"for_run", "idempotency", b"idempotency", "is_batch", b"is_batch", "namespace", b"namespace", "prefixes", b"prefixes", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2236,12 +2240,14 @@ class EndRun(_message.Message):
     READ_SEQ_FIELD_NUMBER: _builtins.int
     UNSEEN_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    HAS_GIVEN_UP_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     status: _builtins.int
     result: _builtins.bytes
     read_seq: _builtins.int
     actor: _builtins.str
+    has_given_up: _builtins.bool
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -2257,10 +2263,11 @@ class EndRun(_message.Message):
         read_seq: _builtins.int = ...,
         unseen: _abc.Iterable[_builtins.str] | None = ...,
         actor: _builtins.str = ...,
+        has_given_up: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "epoch", b"epoch", "number", b"number", "read_seq", b"read_seq", "result", b"result", "status", b"status", "target", b"target", "unseen", b"unseen"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "epoch", b"epoch", "has_given_up", b"has_given_up", "number", b"number", "read_seq", b"read_seq", "result", b"result", "status", b"status", "target", b"target", "unseen", b"unseen"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

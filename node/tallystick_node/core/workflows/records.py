@@ -158,6 +158,8 @@ class Mark(enum.IntEnum):
     """The reverse of that. Only 0 if it has children and counts for no ancestor."""
     OLDEST_READ = 22
     """The seq of the oldest state from before its start that it has read."""
+    GAVE_UP = 29
+    """Its number of retries when it last ended with `GiveUp`."""
     UPLOADED_AT = 23
     """The times at which it has last stored chunks."""
     UPLOADED = 24

@@ -203,6 +203,7 @@ class EndRun:
         result: the result or the error, as JSON text.
         read_seq: as in `RunRecord`.
         unseen: steps that may have taken a message which the code never got. It returns to the inbox.
+        has_given_up: it has failed for good, so no start continues it.
     """
 
     time_unix_ms: int
@@ -214,6 +215,7 @@ class EndRun:
     read_seq: int = 0
     unseen: tuple[str, ...] = ()
     actor: str = ""
+    has_given_up: bool = False
 
     def check(self) -> None:
         check_agent(self.target)
@@ -473,6 +475,8 @@ def end(tables: Tables, command: EndRun) -> Applied:
     for taker in command.unseen:
         if (message := rows.taken_by(run.target, taker)) is not None:
             rows.save_message(message._replace(taker="", taken_unix_ms=0))
+    if command.has_given_up:
+        rows.save_mark(run, Mark.GAVE_UP, [run.retries])
     run = run._replace(read_seq=command.read_seq)
     return _result(tables, run, end_run(tables, run, command.status, command.result, now, command.actor))
 
@@ -637,7 +641,7 @@ def _continue(tables: Tables, command: StartRun, fingerprint: bytes) -> Applied 
         return None
     if like.continued_by == command.id:  # It may have ended since the first attempt, and must not be executed again.
         return Applied(RunsResult((like,), replayed=True))
-    if like.status is RunStatus.FAILED:
+    if like.status is RunStatus.FAILED and like.retries not in rows.mark(like.number, Mark.GAVE_UP):
         applied = retry(tables, RetryRun(command.time_unix_ms, like.target, like.id, like.retries))
     elif like.status.has_ended:
         return None

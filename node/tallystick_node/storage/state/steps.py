@@ -20,7 +20,7 @@ from tallystick_node.core.state_machine import Event
 from tallystick_node.core.steps import StepRecord, StepStatus, TurnRecord, step_not_found
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.encoding.errors import Malformed
-from tallystick_node.encoding.steps import completed_result
+from tallystick_node.encoding.steps import completed_result, input_digest_of, is_end_of_run
 from tallystick_node.storage.checksums import check_sum, checksum_names, event_sum, row_sum, step_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import Page, take_page
@@ -202,6 +202,12 @@ _RESULTS = (
     " WHERE s.log = ? AND s.name > ? AND s.status = ? AND s.ended_seq <= ? ORDER BY s.name"
 )
 
+_LASTING = " UNION ALL ".join(
+    f"{_STEPS} WHERE log = ?1 AND {names} AND begun_unix_ms >= ?2 AND begun_seq <= ?3"
+    for names in ("name < 'run::'", "name >= 'run:;'")
+)
+"""Finds the attempts whose names belong to no run. As two ranges, it doesn't visit the others."""
+
 _NONE = StepRecord("", 0, StepStatus.BEGUN, 0, 0, 0, 0, "", 0)
 
 _STEP_WIDTH = STEP_COLUMNS.count(",") + 1
@@ -275,6 +281,39 @@ class StepQueries:
             ]
             reads = streams[0] if len(streams) == 1 else heapq.merge(*streams)
             return take_page(reads, limit, limits.PAGE_BYTES, _result_bytes)
+
+    def first_with(self, target: Target, prefixes: Sequence[str]) -> list[StepRecord]:
+        """Return the first step whose name continues each prefix, if there is one. Raises as `steps`."""
+        log, found = checks.find_log(self._tables, target), []
+        for prefix in prefixes:
+            with self._reading(log, prefix, with_ends=False) as reads:
+                if (first := next(reads, None)) is not None and first.record.name.startswith(prefix):
+                    found.append(first.record)
+        return found
+
+    def lasting(
+        self, target: Target, since_unix_ms: int, before_seq: int, limit: int
+    ) -> list[tuple[StepRecord, bytes]]:
+        """Return the attempts whose names belong to no run, newest first, with their digests. Raises as `steps`."""
+        found: list[tuple[StepRecord, bytes]] = []
+        for link, up_to in self._steps.lineage(checks.find_log(self._tables, target)):
+            last_seq = min(up_to, before_seq - 1) if before_seq else up_to
+            values = (link.number, min(since_unix_ms, MAX_INTEGER), last_seq, limit - len(found))
+            for row in self._sql.rows(f"{_LASTING} ORDER BY s.begun_seq DESC LIMIT ?4", values):
+                _, record = step_of(self._sql, row, up_to)
+                begin = find_event(self._sql, record.begun_position)
+                found.append((record, input_digest_of(begin.raw) if isinstance(begin, MutationEvent) else b""))
+        return found
+
+    def has_lasting(self, target: Target) -> bool:
+        """Return whether a log has a step whose name belongs to no run."""
+        links = self._steps.lineage(log) if (log := self._tables.log(target)) else ()
+        return any(self._sql.row(f"{_LASTING} LIMIT 1", (link.number, 0, up_to)) for link, up_to in links)
+
+    def ends_run(self, target: Target) -> bool:
+        """Return whether the last entry of a log ends a plain run. Raises as `steps`."""
+        last = find_event(self._sql, checks.find_log(self._tables, target).position)
+        return isinstance(last, MutationEvent) and is_end_of_run(last.raw)
 
     def deletion_count(self, target: Target) -> int:
         """Return how often an agent of this name was deleted, which gives its steps new effect keys."""
