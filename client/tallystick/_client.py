@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from tallystick._folder.holders import HolderLocks
     from tallystick._model.cursor import Cursor
     from tallystick.contexts.context import Context
+    from tallystick.contexts.run_edits import RunEdits
     from tallystick.contexts.stored_context import StoredContext
     from tallystick.contexts.writer_ids import WriterIdClient
 
@@ -132,6 +133,7 @@ class Client:
         self._members = Members(self._calls)
         self._payloads = Payloads(self._calls, namespace=namespace, actor=actor, consistency=consistency)
         self._contexts = Contexts(self._calls, namespace=namespace, actor=actor, consistency=consistency)
+        calls.run_edits = lambda: self._run_edits
         self._questions = Questions(self._calls, namespace, self.agent)
         self._workflows = WorkflowStore(self._calls, namespace, actor)
 
@@ -899,6 +901,12 @@ class Client:
         """
         self._calls.use_loop()
         await shield(self._close())
+
+    @cached_property
+    def _run_edits(self) -> RunEdits:
+        from tallystick.contexts.run_edits import RunEdits  # imports pycrdt, which few programs need
+
+        return RunEdits(self._calls, self._contexts, self._namespace)
 
     @cached_property
     def _writers(self) -> WriterIdClient:

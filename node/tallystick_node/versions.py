@@ -70,6 +70,8 @@ class Since(enum.IntEnum):
     """An append or a checkpoint can require the hash of the last mutation."""
     LIVE_WORKERS = 8
     """Nodes tell each other which workers are connected to them."""
+    RUN_EDITS = 8
+    """Workflows edit contexts, and no node converts such an edit after a compaction."""
     RUN_LIFECYCLE = 8
     """Runs have marks, a run that may kill workers is executed alone, and expiry keeps what open runs need."""
 

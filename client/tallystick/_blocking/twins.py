@@ -82,6 +82,7 @@ from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker
 
 if TYPE_CHECKING:
     from tallystick._blocking.context_twins import SyncContext, SyncStoredContext
+    from tallystick.contexts.run_replica import Draft
 
 
 class SyncClient:
@@ -2198,6 +2199,43 @@ class SyncAgent:
             Invalid: The call is not made in a workflow of this agent, or the `datetime` has no time zone.
         """
         self._portal.run(self._inner.sleep(until, key=key))
+
+    def edit_context(self, name: str, function: Callable[[Draft], object], /, *, key: str = "") -> Any:
+        """In a workflow, edit a shared context exactly once, and return the function's result as JSON.
+
+        The call returns once a majority of the nodes has the edit. It creates the context if there is none.
+
+        Example:
+            agent.edit_context("plan", lambda plan: plan.list("findings").append("the disk is full"))
+
+        Args:
+            function: A plain function that gets the current content and changes it. If it raises, nothing changes. It
+                runs on the client's event loop and may be called again after a crash, so it should do nothing else.
+            key: Distinguishes this call from edits of the same context in parallel threads or tasks.
+
+        Raises:
+            Invalid: The call is not made in a workflow of this agent, or the edit is larger than 1 MiB.
+            NotFound: The context was deleted after this run had begun to edit it.
+            Undecided: The edit was interrupted, and the nodes can no longer find out whether they have it.
+        """
+        return self._portal.run(self._inner.edit_context(name, function, key=key))
+
+    def read_context(self, name: str, /, *, key: str = "") -> dict[str, Any]:
+        """In a workflow, return the content of a shared context as JSON. A replay gets the same content.
+
+        The content has every edit that a majority of the nodes had before the call, whichever run has made it.
+
+        Example:
+            findings = (agent.read_context("plan"))["findings"]
+
+        Args:
+            key: Distinguishes this call from reads of the same context in parallel threads or tasks.
+
+        Raises:
+            Invalid: The call is not made in a workflow of this agent.
+            NotFound: The context doesn't exist.
+        """
+        return self._portal.run(self._inner.read_context(name, key=key))
 
     def first(self, key: str = "", /, **coroutines: Callable[[], Any]) -> tuple[str, Any]:
         """In a run, let coroutines race, and return the name and the result of the first one that ends.

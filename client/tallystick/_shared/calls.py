@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from tallystick._encryption.store_keys import StoreKeys
@@ -24,6 +24,7 @@ from tallystick.leases.lease import ClientLeases
 
 if TYPE_CHECKING:
     from tallystick._client import Client
+    from tallystick.contexts.run_edits import RunEdits
     from tallystick.schemas.version_cache import SchemaVersionCache
     from tallystick.secrets.guard import Guard
 
@@ -36,6 +37,7 @@ class ClientCalls(Calls):
     versions: SchemaVersionCache
     trackers: ReadTracker | TaskReadTrackers
     leases: ClientLeases
+    run_edits: Callable[[], RunEdits]
     has_previews: bool
     is_tracing = False
     guard: Guard | None

@@ -94,6 +94,7 @@ from tallystick.workflows.values import ScheduleInfo
 
 if TYPE_CHECKING:
     from tallystick._client import Client
+    from tallystick.contexts.run_replica import Draft
 
 DEFAULT_TAIL: Final = 100
 
@@ -1382,6 +1383,45 @@ class Agent:
             Invalid: The call is not made in a workflow of this agent, or the `datetime` has no time zone.
         """
         await self._execution("sleep").sleep(until, key)
+
+    @must_await
+    async def edit_context(self, name: str, function: Callable[[Draft], object], /, *, key: str = "") -> Any:
+        """In a workflow, edit a shared context exactly once, and return the function's result as JSON.
+
+        The call returns once a majority of the nodes has the edit. It creates the context if there is none.
+
+        Example:
+            await agent.edit_context("plan", lambda plan: plan.list("findings").append("the disk is full"))
+
+        Args:
+            function: A plain function that gets the current content and changes it. If it raises, nothing changes. It
+                runs on the client's event loop and may be called again after a crash, so it should do nothing else.
+            key: Distinguishes this call from edits of the same context in parallel threads or tasks.
+
+        Raises:
+            Invalid: The call is not made in a workflow of this agent, or the edit is larger than 1 MiB.
+            NotFound: The context was deleted after this run had begun to edit it.
+            Undecided: The edit was interrupted, and the nodes can no longer find out whether they have it.
+        """
+        return await self._calls.run_edits().edit(self._execution("edit_context"), name, function, key)
+
+    @must_await
+    async def read_context(self, name: str, /, *, key: str = "") -> dict[str, Any]:
+        """In a workflow, return the content of a shared context as JSON. A replay gets the same content.
+
+        The content has every edit that a majority of the nodes had before the call, whichever run has made it.
+
+        Example:
+            findings = (await agent.read_context("plan"))["findings"]
+
+        Args:
+            key: Distinguishes this call from reads of the same context in parallel threads or tasks.
+
+        Raises:
+            Invalid: The call is not made in a workflow of this agent.
+            NotFound: The context doesn't exist.
+        """
+        return await self._calls.run_edits().read(self._execution("read_context"), name, key)
 
     async def first(self, key: str = "", /, **coroutines: Coroutine[Any, Any, Any]) -> tuple[str, Any]:
         """In a run, let coroutines race, and return the name and the result of the first one that ends.

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from tallystick.contexts.presence import Presence, Present
     from tallystick.contexts.rejected_edits import Refusal
     from tallystick.contexts.resolve_overlaps import KEEP_BOTH, KeepBoth
+    from tallystick.contexts.run_replica import Draft
     from tallystick.contexts.stored_context import StoredContext
     from tallystick.contexts.subscribers import ChangeOrLagged, Told
     from tallystick.contexts.transaction import Transaction
@@ -68,6 +69,7 @@ _NAMES: Final = {
     "contexts.presence": ("Presence", "Present"),
     "contexts.rejected_edits": ("Refusal",),
     "contexts.resolve_overlaps": ("KEEP_BOTH", "KeepBoth"),
+    "contexts.run_replica": ("Draft",),
     "contexts.stored_context": ("StoredContext",),
     "contexts.subscribers": ("ChangeOrLagged", "Told"),
     "contexts.transaction": ("Transaction",),
@@ -118,6 +120,7 @@ __all__ = [
     "ContextMeasure",
     "CounterView",
     "Cursor",
+    "Draft",
     "Edit",
     "KeepBoth",
     "Lagged",

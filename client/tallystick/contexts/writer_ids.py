@@ -65,6 +65,24 @@ class KeptWriter:
     pid: int
     boot_unix_s: float
 
+    @classmethod
+    def now(
+        cls,
+        calls: Calls,
+        guid: bytes,
+        epoch: int,
+        writer: int,
+        clock: int,
+        incarnation: bytes = b"",
+        presence_clock: int = 0,
+    ) -> KeptWriter:
+        """Return an id that this process keeps from now on."""
+        return cls(guid, epoch, writer, clock, incarnation, presence_clock, getpid(), _boot_unix_s(calls))
+
+    def fits(self, guid: bytes, epoch: int, known: Mapping[int, int]) -> bool:
+        """Return whether a document has exactly the edits of this id. With fewer, clocks would be used twice."""
+        return (guid, epoch, known.get(self.writer, 0)) == (self.guid, self.epoch, self.clock)
+
 
 def is_drawn(writer: int) -> bool:
     """Return whether a replica drew this id."""
@@ -204,21 +222,14 @@ class WriterIdPool:
             return
         if replica.has_writer and is_drawn(replica.writer):
             clock = read_state_vector(replica.state_vector()).get(replica.writer, 0)
-            kept = KeptWriter(
-                guid=state.guid,
-                epoch=state.epoch,
-                writer=replica.writer,
-                clock=clock,
-                incarnation=self.incarnation,
-                presence_clock=presence_clock,
-                pid=getpid(),
-                boot_unix_s=_boot_unix_s(self._calls),
+            kept = KeptWriter.now(
+                self._calls, state.guid, state.epoch, replica.writer, clock, self.incarnation, presence_clock
             )
             self._writers.keep(self._name, kept)
 
     def _continues(self, kept: KeptWriter, guid: bytes, epoch: int, known: Mapping[int, int]) -> bool:
-        """Take over a kept id if the document has exactly its edits. With fewer, clocks would be used twice."""
-        if (guid, epoch, known.get(kept.writer, 0)) != (kept.guid, kept.epoch, kept.clock):
+        """Take over a kept id if it fits the document."""
+        if not kept.fits(guid, epoch, known):
             return False
         self.continued = {kept.writer: kept.clock}
         return True

@@ -31,6 +31,7 @@ UPCAST: Final = "upcast"
 DELAY: Final = "delay"
 BEGUN: Final = "begun"
 DEFAULTS: Final = "defaults"
+EDIT: Final = "edit"
 _FORGOTTEN: Final = "forgotten"
 _KINDS: Final = {
     NOTE + kind: kind
@@ -51,6 +52,7 @@ _KINDS: Final = {
         DELAY,
         BEGUN,
         DEFAULTS,
+        EDIT,
         _FORGOTTEN,
     )
 }

@@ -111,6 +111,7 @@ class FlakyClient(Client):
     def __init__(self, client: Client, seed: int, rate: float, errors: tuple[type[TallystickError], ...]) -> None:
         vars(self).update(vars(client))
         vars(self).pop("_writers", None)
+        vars(self).pop("_run_edits", None)
         self._flaky = _FlakyCalls(self._calls, seed, rate, errors)
         self._use(self._flaky, self._calls.leases.holders)
         record_copy(self, other_writers=Conflict in errors)

@@ -42,6 +42,29 @@ ACK_LEVEL_QUORUM: AckLevel.ValueType  # 2
 """synced to disk on a majority of the voters"""
 Global___AckLevel: _TypeAlias = AckLevel  # noqa: Y015
 
+class _RunEditOutcome:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RunEditOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RunEditOutcome.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    RUN_EDIT_OUTCOME_UNKNOWN: _RunEditOutcome.ValueType  # 0
+    """the update cannot be merged, but the document may have it from an earlier request"""
+    RUN_EDIT_OUTCOME_STORED: _RunEditOutcome.ValueType  # 1
+    """a majority has it"""
+    RUN_EDIT_OUTCOME_OUTDATED: _RunEditOutcome.ValueType  # 2
+    """its generation ended without it, so the document will never have it"""
+
+class RunEditOutcome(_RunEditOutcome, metaclass=_RunEditOutcomeEnumTypeWrapper): ...
+
+RUN_EDIT_OUTCOME_UNKNOWN: RunEditOutcome.ValueType  # 0
+"""the update cannot be merged, but the document may have it from an earlier request"""
+RUN_EDIT_OUTCOME_STORED: RunEditOutcome.ValueType  # 1
+"""a majority has it"""
+RUN_EDIT_OUTCOME_OUTDATED: RunEditOutcome.ValueType  # 2
+"""its generation ended without it, so the document will never have it"""
+Global___RunEditOutcome: _TypeAlias = RunEditOutcome  # noqa: Y015
+
 @_typing.final
 class ContextRef(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -1023,6 +1046,100 @@ class PullResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PullResponse: _TypeAlias = PullResponse  # noqa: Y015
+
+@_typing.final
+class ReadForRunRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    GUID_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    STATE_VECTOR_FIELD_NUMBER: _builtins.int
+    guid: _builtins.bytes
+    """The caller's replica. If it has another document or generation, the answer is the whole document."""
+    epoch: _builtins.int
+    state_vector: _builtins.bytes
+    @_builtins.property
+    def context(self) -> Global___ContextRef: ...
+    def __init__(
+        self,
+        *,
+        context: Global___ContextRef | None = ...,
+        guid: _builtins.bytes = ...,
+        epoch: _builtins.int = ...,
+        state_vector: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "epoch", b"epoch", "guid", b"guid", "state_vector", b"state_vector"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadForRunRequest: _TypeAlias = ReadForRunRequest  # noqa: Y015
+
+@_typing.final
+class EditForRunRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    GUID_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    WRITER_FIELD_NUMBER: _builtins.int
+    UPDATE_FIELD_NUMBER: _builtins.int
+    TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    actor: _builtins.str
+    guid: _builtins.bytes
+    epoch: _builtins.int
+    """the generation that the update was made in; it is never carried over"""
+    writer: _builtins.int
+    """a random writer id that is used only with this method"""
+    update: _builtins.bytes
+    time_unix_ms: _builtins.int
+    """by the client's clock; informational only"""
+    @_builtins.property
+    def context(self) -> Global___ContextRef: ...
+    def __init__(
+        self,
+        *,
+        context: Global___ContextRef | None = ...,
+        actor: _builtins.str = ...,
+        guid: _builtins.bytes = ...,
+        epoch: _builtins.int = ...,
+        writer: _builtins.int = ...,
+        update: _builtins.bytes = ...,
+        time_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "context", b"context", "epoch", b"epoch", "guid", b"guid", "time_unix_ms", b"time_unix_ms", "update", b"update", "writer", b"writer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EditForRunRequest: _TypeAlias = EditForRunRequest  # noqa: Y015
+
+@_typing.final
+class EditForRunResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    outcome: Global___RunEditOutcome.ValueType
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        outcome: Global___RunEditOutcome.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "outcome", b"outcome"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EditForRunResponse: _TypeAlias = EditForRunResponse  # noqa: Y015
 
 @_typing.final
 class PresenceRequest(_message.Message):

@@ -79,6 +79,16 @@ class ContextServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_context__pb2.PresenceRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_context__pb2.PresenceResponse.FromString,
                 _registered_method=True)
+        self.ReadForRun = channel.unary_stream(
+                '/tallystick.v1.ContextService/ReadForRun',
+                request_serializer=tallystick_dot_v1_dot_context__pb2.ReadForRunRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_context__pb2.PullResponse.FromString,
+                _registered_method=True)
+        self.EditForRun = channel.unary_unary(
+                '/tallystick.v1.ContextService/EditForRun',
+                request_serializer=tallystick_dot_v1_dot_context__pb2.EditForRunRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_context__pb2.EditForRunResponse.FromString,
+                _registered_method=True)
         self.History = channel.unary_unary(
                 '/tallystick.v1.ContextService/History',
                 request_serializer=tallystick_dot_v1_dot_context__pb2.HistoryRequest.SerializeToString,
@@ -191,6 +201,20 @@ class ContextServiceServicer(object):
 
     def Presence(self, request_iterator, context):
         """Streams changes of the clients' presence states, including departures. The first request is `open`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadForRun(self, request, context):
+        """Reads a document for a workflow: with every edit that a majority had before the call, and none that it lacks.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EditForRun(self, request, context):
+        """Merges an update that a workflow has stored, and waits for a majority. Any worker may send it any number of times.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -313,6 +337,16 @@ def add_ContextServiceServicer_to_server(servicer, server):
                     servicer.Presence,
                     request_deserializer=tallystick_dot_v1_dot_context__pb2.PresenceRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_context__pb2.PresenceResponse.SerializeToString,
+            ),
+            'ReadForRun': grpc.unary_stream_rpc_method_handler(
+                    servicer.ReadForRun,
+                    request_deserializer=tallystick_dot_v1_dot_context__pb2.ReadForRunRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_context__pb2.PullResponse.SerializeToString,
+            ),
+            'EditForRun': grpc.unary_unary_rpc_method_handler(
+                    servicer.EditForRun,
+                    request_deserializer=tallystick_dot_v1_dot_context__pb2.EditForRunRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_context__pb2.EditForRunResponse.SerializeToString,
             ),
             'History': grpc.unary_unary_rpc_method_handler(
                     servicer.History,
@@ -591,6 +625,60 @@ class ContextService(object):
             '/tallystick.v1.ContextService/Presence',
             tallystick_dot_v1_dot_context__pb2.PresenceRequest.SerializeToString,
             tallystick_dot_v1_dot_context__pb2.PresenceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadForRun(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/tallystick.v1.ContextService/ReadForRun',
+            tallystick_dot_v1_dot_context__pb2.ReadForRunRequest.SerializeToString,
+            tallystick_dot_v1_dot_context__pb2.PullResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EditForRun(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.ContextService/EditForRun',
+            tallystick_dot_v1_dot_context__pb2.EditForRunRequest.SerializeToString,
+            tallystick_dot_v1_dot_context__pb2.EditForRunResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -50,6 +50,10 @@ class ContextServiceStub:
     """Reads a document once, in parts: all of it, the changes after a state vector, or a past state."""
     Presence: _grpc.StreamStreamMultiCallable[_context_pb2.PresenceRequest, _context_pb2.PresenceResponse]
     """Streams changes of the clients' presence states, including departures. The first request is `open`."""
+    ReadForRun: _grpc.UnaryStreamMultiCallable[_context_pb2.ReadForRunRequest, _context_pb2.PullResponse]
+    """Reads a document for a workflow: with every edit that a majority had before the call, and none that it lacks."""
+    EditForRun: _grpc.UnaryUnaryMultiCallable[_context_pb2.EditForRunRequest, _context_pb2.EditForRunResponse]
+    """Merges an update that a workflow has stored, and waits for a majority. Any worker may send it any number of times."""
     History: _grpc.UnaryUnaryMultiCallable[_context_pb2.HistoryRequest, _context_pb2.HistoryResponse]
     """Lists the edits that this node has merged, with their authors, oldest first."""
     Blame: _grpc.UnaryUnaryMultiCallable[_context_pb2.BlameRequest, _context_pb2.BlameResponse]
@@ -93,6 +97,10 @@ class ContextServiceAsyncStub(ContextServiceStub):
     """Reads a document once, in parts: all of it, the changes after a state vector, or a past state."""
     Presence: _aio.StreamStreamMultiCallable[_context_pb2.PresenceRequest, _context_pb2.PresenceResponse]  # type: ignore[assignment]
     """Streams changes of the clients' presence states, including departures. The first request is `open`."""
+    ReadForRun: _aio.UnaryStreamMultiCallable[_context_pb2.ReadForRunRequest, _context_pb2.PullResponse]  # type: ignore[assignment]
+    """Reads a document for a workflow: with every edit that a majority had before the call, and none that it lacks."""
+    EditForRun: _aio.UnaryUnaryMultiCallable[_context_pb2.EditForRunRequest, _context_pb2.EditForRunResponse]  # type: ignore[assignment]
+    """Merges an update that a workflow has stored, and waits for a majority. Any worker may send it any number of times."""
     History: _aio.UnaryUnaryMultiCallable[_context_pb2.HistoryRequest, _context_pb2.HistoryResponse]  # type: ignore[assignment]
     """Lists the edits that this node has merged, with their authors, oldest first."""
     Blame: _aio.UnaryUnaryMultiCallable[_context_pb2.BlameRequest, _context_pb2.BlameResponse]  # type: ignore[assignment]
@@ -181,6 +189,22 @@ class ContextServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_context_pb2.PresenceResponse], _abc.AsyncIterator[_context_pb2.PresenceResponse]]:
         """Streams changes of the clients' presence states, including departures. The first request is `open`."""
+
+    @_abc_1.abstractmethod
+    def ReadForRun(
+        self,
+        request: _context_pb2.ReadForRunRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_context_pb2.PullResponse], _abc.AsyncIterator[_context_pb2.PullResponse]]:
+        """Reads a document for a workflow: with every edit that a majority had before the call, and none that it lacks."""
+
+    @_abc_1.abstractmethod
+    def EditForRun(
+        self,
+        request: _context_pb2.EditForRunRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_context_pb2.EditForRunResponse, _abc.Awaitable[_context_pb2.EditForRunResponse]]:
+        """Merges an update that a workflow has stored, and waits for a majority. Any worker may send it any number of times."""
 
     @_abc_1.abstractmethod
     def History(

@@ -30,8 +30,12 @@ from tallystick.workflows.waits import RECEIVE, SLEEP
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""
 
+EDIT_CONTEXT: Final = "agent.edit_context"
+READ_CONTEXT: Final = "agent.read_context"
 WAITS: Final = frozenset({RECEIVE, SLEEP, "run.result", "agent.results", ASK})
-_COUNTED: Final = frozenset({RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read"})
+_COUNTED: Final = frozenset(
+    {RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read", EDIT_CONTEXT, READ_CONTEXT}
+)
 """Equal calls of these have different outcomes, and only their order says which one is whose."""
 
 

@@ -16,6 +16,7 @@ from tallystick_node.contexts.services.documents import Caller, DocumentService
 from tallystick_node.contexts.services.epoch_compaction import EpochCompaction
 from tallystick_node.contexts.services.maintenance import ContextMaintenance
 from tallystick_node.contexts.services.registry import ContextRegistry
+from tallystick_node.contexts.services.run_edits import RunEdits
 from tallystick_node.contexts.services.verification import ReplicaVerification
 from tallystick_node.core.checks import check_name
 
@@ -34,6 +35,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
         verifying: ReplicaVerification,
         compacting: EpochCompaction,
         maintenance: ContextMaintenance,
+        run_edits: RunEdits,
         headers: Headers,
     ) -> None:
         self._registry = registry
@@ -41,6 +43,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
         self._verifying = verifying
         self._compacting = compacting
         self._maintenance = maintenance
+        self._run_edits = run_edits
         self._headers = headers
 
     # Records of contexts in the replicated log
@@ -164,6 +167,22 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
                     response.cursor.CopyFrom(part.cursor)
                 is_first = False
                 yield response
+
+    @calls.streaming
+    async def ReadForRun(
+        self, request: context_pb2.ReadForRunRequest, context: Context
+    ) -> AsyncIterator[context_pb2.PullResponse]:
+        record, parts = await self._run_edits.read(request, _caller(context, ""))
+        yield context_pb2.PullResponse(header=self._headers.make(), info=messages.context_info(record))
+        for part in parts:
+            yield context_pb2.PullResponse(data=part.data, cursor=part.cursor if part.is_last else None)
+
+    @calls.unary
+    async def EditForRun(
+        self, request: context_pb2.EditForRunRequest, context: Context
+    ) -> context_pb2.EditForRunResponse:
+        outcome = await self._run_edits.edit(request, _caller(context, request.actor))
+        return context_pb2.EditForRunResponse(header=self._headers.make(), outcome=outcome)
 
     @calls.unary
     async def History(self, request: context_pb2.HistoryRequest, context: Context) -> context_pb2.HistoryResponse:

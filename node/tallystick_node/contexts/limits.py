@@ -69,6 +69,9 @@ WEB_CAUSE: Final = "yjs"
 RESENT_CAUSE: Final = "resent"
 """`cause` of edits that the cluster had lost, and that a replica sent again."""
 
+RUN_CAUSE: Final = "agent.edit_context"
+"""`cause` of the recorded edits of workflows."""
+
 LAST_WRITER: Final = core_limits.LAST_WRITER
 """The highest writer id: the largest integer that JavaScript represents exactly."""
 

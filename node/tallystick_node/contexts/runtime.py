@@ -25,6 +25,7 @@ from tallystick_node.contexts.services.maintenance import ContextMaintenance
 from tallystick_node.contexts.services.queries import DocumentQueries
 from tallystick_node.contexts.services.reconciler import ContextReconciler
 from tallystick_node.contexts.services.registry import ContextRegistry
+from tallystick_node.contexts.services.run_edits import RunEdits
 from tallystick_node.contexts.services.verification import ReplicaVerification
 from tallystick_node.contexts.worker.limits import START_S
 from tallystick_node.core.contexts import ContextChange, ContextEvent
@@ -115,6 +116,9 @@ class ContextRuntime:
             registry, DocumentQueries(self.hub), self.exchange.compare, voters, cluster.version
         )
         self.maintenance = ContextMaintenance(self.exchange, cluster.version)
+        self.run_edits = RunEdits(
+            registry, self.merged, self.hub, self.exchange.compare, self.exchange.fetch_edits, voters, cluster.version
+        )
         self._seals = StaleSealTask(registry, node_id=node_id, leads=cluster.leads, clock=host.clock)
 
     def report(self) -> cluster_pb2.ContextsStatus | None:

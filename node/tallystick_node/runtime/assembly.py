@@ -325,6 +325,7 @@ class NodeParts:
                 self.contexts.verifying,
                 self.contexts.compacting,
                 self.contexts.maintenance,
+                self.contexts.run_edits,
                 headers,
             ),
             LeaseServicer(log, reads, headers),

@@ -226,8 +226,10 @@ CASES: list[Case] = [
     ),
     *_cases("ResumeRuns", {}, Want("operate", {})),
     # Contexts
-    *_cases("DescribeContext Pull History Blame ListOverlaps ListVersions ListLateEdits", DOC, _context("read")),
-    *_cases("CreateContext RestoreContext SaveVersion", DOC, _context("write")),
+    *_cases(
+        "DescribeContext Pull ReadForRun History Blame ListOverlaps ListVersions ListLateEdits", DOC, _context("read")
+    ),
+    *_cases("CreateContext EditForRun RestoreContext SaveVersion", DOC, _context("write")),
     *_cases("SaveVersion", {**DOC, **ONE}, _context("write"), named("write", "one"), variant="of a checkpoint"),
     *_cases("DeleteContext", DOC, _context("delete")),
     *_cases("CompactContext TrimContext DiscardLateEdits", DOC, _context("manage")),

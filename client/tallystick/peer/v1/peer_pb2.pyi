@@ -1108,12 +1108,15 @@ class CompareContextsRequest(_message.Message):
     LIST_FIELD_NUMBER: _builtins.int
     GUID_FIELD_NUMBER: _builtins.int
     AFTER_GUID_FIELD_NUMBER: _builtins.int
+    SKIPS_CONTENT_FIELD_NUMBER: _builtins.int
     list: _builtins.bool
     """list the documents under the prefixes instead of range digests"""
     guid: _builtins.bytes
     """only this document, including its content digest"""
     after_guid: _builtins.bytes
     """with `list`: the last document of the previous page"""
+    skips_content: _builtins.bool
+    """with `guid`: the content digest is not needed"""
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Prefixes of the SHA-256 of a guid: at most 3 nibbles, one byte (0 to 15) each. An empty prefix matches all."""
@@ -1125,10 +1128,11 @@ class CompareContextsRequest(_message.Message):
         list: _builtins.bool = ...,
         guid: _builtins.bytes = ...,
         after_guid: _builtins.bytes = ...,
+        skips_content: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_guid", b"after_guid", "guid", b"guid", "list", b"list", "prefixes", b"prefixes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_guid", b"after_guid", "guid", b"guid", "list", b"list", "prefixes", b"prefixes", "skips_content", b"skips_content"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

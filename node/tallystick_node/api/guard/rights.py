@@ -355,6 +355,8 @@ RIGHTS: Final[Mapping[str, Row]] = {
         AllocateWriters=_any(WRITE),
         Sync=Row(_sync, later=_sync_later, trim=_without_new_roots),
         Pull=_context(READ),
+        ReadForRun=_context(READ),
+        EditForRun=_context(WRITE),
         Presence=lambda message: _context(READ)(message.open),
         History=_context(READ),
         Blame=_context(READ),

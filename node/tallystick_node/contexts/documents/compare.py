@@ -36,7 +36,7 @@ class Comparer:
             Unavailable: CONTEXT_DAMAGED, for a request for one document.
         """
         if request.guid:
-            return self._compare_document(request.guid)
+            return self._compare_document(request.guid, skips_content=request.skips_content)
         prefixes = list(request.prefixes) or [b""]
         if len(prefixes) > own.PREFIXES or any(
             len(prefix) > NIBBLES or any(nibble > _LAST_NIBBLE for nibble in prefix) for prefix in prefixes
@@ -55,13 +55,13 @@ class Comparer:
                     reply.ranges.add(prefix=part, digest=digest, documents=documents)
         return reply
 
-    def _compare_document(self, guid: bytes) -> peer_pb2.CompareContextsReply:
+    def _compare_document(self, guid: bytes, *, skips_content: bool) -> peer_pb2.CompareContextsReply:
         loaded = self._cache.find(guid)
         reply = peer_pb2.CompareContextsReply()
         if loaded is not None:
             digest = loaded.take_digest()
             self._digests.set_digest(guid, digest)
-            content = hashlib.sha256(render(loaded.crdt)).digest()
+            content = b"" if skips_content else hashlib.sha256(render(loaded.crdt)).digest()
             reply.documents.add(id=loaded.id.to_proto(), digest=digest, content_digest=content)
         return reply
 

@@ -91,6 +91,8 @@ class Epochs:
             loaded = before or self._cache.open(document)
             if start.base:
                 merged = self._merger.merge(loaded, start.base, UpdateSender.SEED, edit, start.now_unix_ms)
+                if merged.is_novel and (sealed := sealed_of(start.base)).deletes_digest is not None:
+                    self._store_seal(document, sealed, b"")
                 return worker_pb2.Done(changed=merged.is_novel)
             return worker_pb2.Done()
         validate_update(start.base, {}, origin=UpdateSender.SEED)

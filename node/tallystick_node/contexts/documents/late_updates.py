@@ -19,7 +19,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable
+from tallystick.errors import Compacted, Invalid, QuotaExceeded, Reason, Unavailable
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents.crdt import Crdt, CrdtError
@@ -29,7 +29,7 @@ from tallystick_node.contexts.documents.merge import UpdateMerger
 from tallystick_node.contexts.documents.replay import replay
 from tallystick_node.contexts.documents.seal import Sealed, sealed_of
 from tallystick_node.contexts.ids import ContextId
-from tallystick_node.contexts.limits import CARRIED_UPDATES, CONVERTER_IDLE_S
+from tallystick_node.contexts.limits import CARRIED_UPDATES, CONVERTER_IDLE_S, RUN_CAUSE
 from tallystick_node.contexts.updates import delete_sets as deletions
 from tallystick_node.contexts.updates import state_vectors
 from tallystick_node.contexts.updates.decode import decode
@@ -135,11 +135,17 @@ class LateUpdates:
     ) -> worker_pb2.Merged:
         """Convert and merge an update of an earlier epoch, if every node that does so gets the same result.
 
-        Otherwise nothing changes, and the result `is_unconverted`. Raises as `UpdateMerger.merge`.
+        Otherwise nothing changes, and the result `is_unconverted`. Raises as `UpdateMerger.merge`, and `Compacted`
+        for the edit of a run if it is unknown whether the document has it.
         """
         self._used_s = self._clock()
-        if self._is_sealed(loaded, update, epoch):
+        is_of_run = edit.cause == RUN_CAUSE
+        if is_sealed := self._is_sealed(loaded, update, epoch, is_atomic=is_of_run):
             return self._merger.merge(loaded, _NO_UPDATE, UpdateSender.CLIENT, edit, now_unix_ms)
+        if is_of_run:  # The run makes its edit again, so no node may convert this one.
+            if is_sealed is None:
+                raise Compacted(f"this node doesn't know what epoch {epoch} of the context ended with")
+            return worker_pb2.Merged(number=loaded.row.number, is_unconverted=True)
         if epoch == loaded.id.epoch - 1 and self._can_renumber(loaded, edit.writer):
             merged = self.merge(loaded, update, edit, now_unix_ms, schema, may_clash=may_clash)
             if not merged.lacks_state_vector:
@@ -160,18 +166,24 @@ class LateUpdates:
         self._unable = row
         return False
 
-    def _is_sealed(self, loaded: LoadedDocument, update: bytes, epoch: int) -> bool:
-        """Return whether an epoch is known to have had all of an update when it ended."""
+    def _is_sealed(self, loaded: LoadedDocument, update: bytes, epoch: int, *, is_atomic: bool) -> bool | None:
+        """Return whether an epoch had all of an update when it ended, or None if this node doesn't know.
+
+        An update `is_atomic` if it is never sent in parts, so that its ids prove its deletions too.
+        """
         key = (loaded.id, epoch)
         if self._last_seal is None or self._last_seal[0] != key or self._last_seal[1] is None:
             self._last_seal = key, self._seal_of(loaded, epoch)
         sealed = self._last_seal[1]
         if sealed is None:
-            return False
+            return None
         decoded = decode(update)
         ends = {writer: ranges[-1][1] for writer, ranges in decoded.ranges.items()}
-        has_deletes = not deletions.subtract(decoded.deletes, sealed.deletes or {})
-        return has_deletes and state_vectors.includes(sealed.vector, ends)
+        if not state_vectors.includes(sealed.vector, ends):
+            return False
+        if (is_atomic and ends) or not deletions.subtract(decoded.deletes, sealed.deletes or {}):
+            return True
+        return None if sealed.deletes is None else False
 
     def _seal_of(self, loaded: LoadedDocument, epoch: int) -> Sealed | None:
         stored = self._database.seal(ContextId(loaded.id.guid, epoch))

@@ -168,8 +168,8 @@ class UpdateMerger:
             return
         actor = loaded.actors.get(writer)
         if actor is None:
-            actor = loaded.actors[writer] = self._find_actor(loaded, writer) or edit.actor
-        if actor != edit.actor:
+            actor = loaded.actors[writer] = self._find_actor(loaded, writer) or _owner_of(edit)
+        if actor != _owner_of(edit):
             raise Invalid(
                 f"writer id {writer} does not belong to {edit.actor!r}",
                 reason=Reason.FOREIGN_WRITER,
@@ -186,7 +186,7 @@ class UpdateMerger:
         edits = (entry.to_edit() for entry in entries)
         # A Yjs client may have brought edits of an agent, which are recorded as its own.
         brought = (limits.WEB_CAUSE, limits.RESENT_CAUSE)
-        return next((edit.actor for edit in edits if edit.writer == writer and edit.cause not in brought), "")
+        return next((_owner_of(edit) for edit in edits if edit.writer == writer and edit.cause not in brought), "")
 
     def _encode_new_part(self, loaded: LoadedDocument, known: Mapping[int, int]) -> bytes:
         """Encode the new part of an update that repeats known clocks: the repeated part may be forged."""
@@ -271,6 +271,11 @@ class UpdateMerger:
         self._database.drop_states(row.life, row.base_number, row.number)
         loaded.state_number, loaded.state_bytes = row.number, len(state)
         loaded.tail_updates = loaded.tail_bytes = 0
+
+
+def _owner_of(edit: context_pb2.Edit) -> str:
+    """Return who may continue under the writer id of an edit. That of a run's edit belongs to all workers."""
+    return limits.RUN_CAUSE if edit.cause == limits.RUN_CAUSE else edit.actor
 
 
 def _author_of(admitted: ValidatedUpdate, edit: context_pb2.Edit, edits: Sequence[context_pb2.Edit]) -> int | None:

@@ -182,8 +182,8 @@ class ContextExchange:
                     theirs = reply.documents
                     if theirs and theirs[0].id.epoch != document.epoch:
                         return False
-                    for _ in range(_DIFFS if theirs and theirs != ours else 0):
-                        await self.coverage.next_diff(peer_id, document)
+                    if theirs and theirs != ours:
+                        await self.fetch_edits(peer_id, document)
             except (TimeoutError, TallystickError):
                 return False
             return True
@@ -191,6 +191,11 @@ class ContextExchange:
         peer_ids = sorted(self._peers)
         fetched = await asyncio.gather(*map(fetch_from, peer_ids))
         return [peer_id for peer_id, is_fetched in zip(peer_ids, fetched, strict=True) if not is_fetched]
+
+    async def fetch_edits(self, peer_id: str, document: ContextId) -> None:
+        """Fetch the edits of a document that one member has now. The caller sets a timeout."""
+        for _ in range(_DIFFS):
+            await self.coverage.next_diff(peer_id, document)
 
     # Maintenance.
 

@@ -1,0 +1,208 @@
+"""`Agent.edit_context` and `Agent.read_context`: the recorded calls of a workflow on a shared context.
+
+    refresh the replica -> call the function -> store its update in a note -> send it -> store the result
+
+A later execution that finds the note sends the same update, which a document takes only once. The function is called
+again only if the nodes will never have that update. A writer id is used again only after its update is acknowledged,
+so no two updates that leave a worker have the same ids.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final, cast
+from weakref import WeakKeyDictionary, ref
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON, check_text
+from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
+from tallystick._shared.calls import ClientCalls
+from tallystick.causality.read_tracker import caller_thread
+from tallystick.contexts.registry import Contexts
+from tallystick.contexts.run_replica import Draft, RunReplica
+from tallystick.contexts.writer_ids import WriterIdClient
+from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Unavailable, Undecided
+from tallystick.runs.notes import EDIT, Note, Notes
+from tallystick.runs.replay import Call
+from tallystick.runs.retry import mark_ordinary
+from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.threads import POOL_TASK
+from tallystick.v1 import context_pb2
+from tallystick.workflows.control import EDIT_CONTEXT, READ_CONTEXT
+from tallystick.workflows.execution import Execution
+
+KEPT_REPLICAS: Final = 32
+"""A client keeps the replicas of this many contexts between the calls of its runs."""
+
+_ATTEMPTS: Final = 5
+"""One call makes at most this many updates, if the nodes refuse them."""
+_PATIENCE_S: Final = 45.0
+"""The time limit of a request. It outlasts a compaction, even one whose node has died."""
+
+_editors: Final[WeakKeyDictionary[Scope, dict[str, ref[object]]]] = WeakKeyDictionary()
+"""For each attempt at a step, the task that makes its edits of each identity."""
+
+
+class RunEdits:
+    """Makes these calls for all runs of one client. The calls for one context take turns."""
+
+    def __init__(self, calls: ClientCalls, contexts: Contexts, namespace: str) -> None:
+        self._calls, self._contexts, self._namespace = calls, contexts, namespace
+        self._writers = WriterIdClient(calls, namespace=namespace, actor=calls.actor)
+        self._replicas: dict[str, RunReplica] = {}
+
+    async def read(self, execution: Execution, name: str, key: str) -> dict[str, JSON]:
+        """Return the content of a context. See `Agent.read_context`."""
+        check_text(context=name)
+
+        async def make(call: Call) -> JSON:
+            async with self._turn(name):
+                replica = self._take_replica(name)
+                await replica.refresh(_PATIENCE_S)
+                _, content = replica.edit(Draft.to_json)
+                self._keep_replica(name, replica)
+            return await execution.run.replay.keep(call, content)
+
+        scope = cast("Scope", CURRENT.get())
+        return cast("dict[str, JSON]", await execution.run.call(scope, READ_CONTEXT, [name, key], make))
+
+    async def edit(self, execution: Execution, name: str, function: Callable[[Draft], object], key: str) -> JSON:
+        """Edit a context once, and return the function's result. See `Agent.edit_context`."""
+        check_text(context=name)
+        if not callable(function):
+            raise Invalid("agent.edit_context needs a function that gets the context", metadata={"field": "function"})
+        scope, replay = cast("Scope", CURRENT.get()), execution.run.replay
+
+        def make(call: Call) -> Awaitable[JSON]:
+            async def effect(effect_key: str) -> JSON:
+                del effect_key
+                # A pause of the agent waits for the block, so it never holds up the turns of other runs.
+                async with execution.gate.step(may_join=True), self._turn(name):
+                    return await self._edit_once(replay.notes, digest_of(call.name), name, function)
+
+            return replay.store(call, effect)
+
+        named = function.func if isinstance(function, partial) else function
+        identity: JSON = [name, getattr(named, "__name__", ""), key]
+        if scope.inside:
+            _check_one_task(scope, digest_of(identity))
+        return await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name)
+
+    async def _edit_once(self, notes: Notes, key: str, name: str, function: Callable[[Draft], object]) -> JSON:
+        if (note := notes.get(EDIT, key)) is not None and await self._send(notes, note, may_repeat=True) is None:
+            return cast("JSON", note.value["result"])
+        for _ in range(_ATTEMPTS):
+            replica = await self._replica_to_edit(notes, name)
+            replica.take_writer(self._writers.take_kept(name))
+            unused = replica.kept_writer()
+            try:
+                update, result = replica.edit(function)
+            except Exception:
+                self._writers.keep(name, unused)
+                raise
+            refusal = None
+            if update:
+                request = context_pb2.EditForRunRequest(
+                    guid=replica.info.guid, epoch=replica.info.epoch, writer=replica.writer, update=update
+                )
+                stored = base64.b64encode(request.SerializeToString()).decode()
+                note = notes.add(EDIT, key, {"context": name, "request": stored, "result": result})
+                refusal = await self._send(notes, note, may_repeat=False)
+            if refusal is None:
+                self._writers.keep(name, replica.kept_writer())
+                self._keep_replica(name, replica)
+                return result
+        raise cast("Refused", refusal)
+
+    async def _replica_to_edit(self, notes: Notes, name: str) -> RunReplica:
+        """Return a fresh replica. A missing context is created, unless this run has edited it, so it was deleted."""
+        replica = self._take_replica(name)
+        try:
+            await replica.refresh(_PATIENCE_S)
+        except NotFound:
+            if any(note.value["context"] == name for note in notes.of_kind(EDIT)):
+                raise
+            await self._contexts.create(name, exist_ok=True)
+            await replica.refresh(_PATIENCE_S)
+        return replica
+
+    async def _send(self, notes: Notes, note: Note, *, may_repeat: bool) -> Refused | None:
+        """Store a note, and send its update until a majority has it. Return the refusal if no node will ever have it.
+
+        Raises:
+            NotFound: the context was deleted.
+            Undecided: the update was refused, but an earlier attempt may have stored it.
+        """
+        try:
+            await notes.write()
+        except Refused:  # The result can't be stored, and every later call would try that again.
+            if not may_repeat:
+                notes.withdraw([note])
+            raise
+        name, retry = note.value["context"], self._calls.retry(_PATIENCE_S)
+        request = context_pb2.EditForRunRequest(
+            context=self._ref(name), actor=self._calls.actor, time_unix_ms=self._calls.runtime.unix_ms()
+        )
+        request.MergeFromString(base64.b64decode(note.value["request"], validate=True))
+        try:
+            answer = await self._calls.change(lambda node: node.contexts.EditForRun, request, retry)
+        except NotFound:
+            raise
+        except Refused as error:
+            if may_repeat or retry.maybe_applied:
+                raise _undecided(name, error.message) from error
+            refusal = error
+        else:
+            if answer.outcome == context_pb2.RUN_EDIT_OUTCOME_STORED:
+                return None
+            if answer.outcome != context_pb2.RUN_EDIT_OUTCOME_OUTDATED:
+                raise _undecided(name, "the node no longer has the history that the edit belongs to")
+            refusal = Conflict(f"context {name!r} was compacted during the edit", reason=Reason.EPOCH_CONFLICT)
+        await notes.forget([note])
+        return refusal
+
+    @asynccontextmanager
+    async def _turn(self, name: str) -> AsyncGenerator[None]:
+        async with self._calls.running_steps.hold((EDIT, name)):
+            try:
+                with needs_upgraded_nodes("reading or editing a context in a workflow"):
+                    yield
+            except Unavailable as error:
+                if needs_upgrade(error):  # Another worker would do no better.
+                    mark_ordinary(error)
+                raise
+
+    def _take_replica(self, name: str) -> RunReplica:
+        return self._replicas.pop(name, None) or RunReplica(self._calls, self._ref(name))
+
+    def _keep_replica(self, name: str, replica: RunReplica) -> None:
+        self._replicas[name] = replica
+        if len(self._replicas) > KEPT_REPLICAS:
+            del self._replicas[next(iter(self._replicas))]
+
+    def _ref(self, name: str) -> context_pb2.ContextRef:
+        return context_pb2.ContextRef(namespace=self._namespace, name=name)
+
+
+def _check_one_task(scope: Scope, digest: str) -> None:
+    """Refuse equal edits from several tasks of a step. Outside steps, `WorkflowControl` checks their order."""
+    task = POOL_TASK.get() or caller_thread.get() or asyncio.current_task()
+    if _editors.setdefault(scope, {}).setdefault(digest, ref(task))() is not task:
+        raise Invalid(
+            "two tasks or threads of one step call agent.edit_context, and a later attempt could take one edit for "
+            "the other. Give each a `key`"
+        )
+
+
+def _undecided(name: str, why: str) -> Undecided:
+    error = Undecided(
+        f"an edit of context {name!r} may have been stored, and cannot be sent again: {why}",
+        metadata={"context": name},
+        advice="Read the context to see whether it has the edit.",
+    )
+    mark_ordinary(error)  # The workflow gets it, since another worker would do no better.
+    return error

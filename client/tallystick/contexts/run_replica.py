@@ -1,0 +1,143 @@
+"""The replica on which the runs of a worker make their edits. Between edits, it has only what a majority has."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from contextlib import AbstractContextManager, closing
+from functools import partial
+from typing import Any
+
+from tallystick._model.conversion import to_json
+from tallystick._model.json import JSON, decode
+from tallystick._model.log import Consistency
+from tallystick._rpc.endpoint import Endpoint
+from tallystick._shared.calls import ClientCalls
+from tallystick.contexts.lib0 import read_state_vector
+from tallystick.contexts.limits import DOCUMENT_BYTES, UPDATE_BYTES
+from tallystick.contexts.replica import NO_WRITER, too_large
+from tallystick.contexts.typed_document import Document, convert_panics
+from tallystick.contexts.views.views import Views
+from tallystick.contexts.writer_ids import KeptWriter, draw
+from tallystick.errors import Corrupt, Invalid
+from tallystick.v1 import context_pb2
+
+
+class Draft(Views):
+    """A context as the function of `Agent.edit_context` gets it. It can be used only until that function returns.
+
+    It has these methods of `Context`: `map`, `list`, `text`, `counter`, `set`, `register`, `board` and `to_json`.
+    """
+
+
+class RunReplica:
+    """A copy of one context, which changes only by `refresh` and `edit`. Discard it if either of them raises."""
+
+    def __init__(self, calls: ClientCalls, ref: context_pb2.ContextRef) -> None:
+        self._calls, self._ref = calls, ref
+        self._doc = Document(NO_WRITER)
+        self.info = context_pb2.ContextInfo()
+
+    @property
+    def writer(self) -> int:
+        """The id under which `edit` writes."""
+        return self._doc.client_id
+
+    async def refresh(self, timeout_s: float) -> None:
+        """Fetch what a majority has now. Raises `NotFound` if the context doesn't exist."""
+        while True:
+            request = context_pb2.ReadForRunRequest(
+                context=self._ref, guid=self.info.guid, epoch=self.info.epoch, state_vector=self._doc.get_state()
+            )
+            answer = await self._calls.read(
+                lambda node: partial(self._download, node),
+                request,
+                consistency=Consistency.LINEARIZABLE,
+                timeout_s=timeout_s,
+            )
+            if is_whole := (answer.info.guid, answer.info.epoch) != (request.guid, request.epoch):
+                self._doc = Document(NO_WRITER)
+            with convert_panics():
+                self._doc.apply_update(answer.data)
+            if is_whole or self._clocks() == read_state_vector(answer.cursor.state_vector):
+                self.info = answer.info
+                return
+            self.info = context_pb2.ContextInfo()  # This copy has more than the cluster, which was restored.
+
+    def take_writer(self, kept: KeptWriter | None) -> None:
+        """Continue under a kept id if the document has exactly its edits, and otherwise under a new one."""
+        clocks = self._clocks()
+        if kept is not None and kept.fits(self.info.guid, self.info.epoch, clocks):
+            writer = kept.writer
+        else:
+            writer = draw(self._calls.runtime.new_key, clocks)
+        if writer != self.writer:
+            with convert_panics():
+                content, self._doc = self._doc.get_update(), Document(writer)
+                self._doc.apply_update(content)
+
+    def kept_writer(self) -> KeptWriter:
+        """Return the writer id with its current clock."""
+        clock = self._clocks().get(self.writer, 0)
+        return KeptWriter.now(self._calls, self.info.guid, self.info.epoch, self.writer, clock)
+
+    def edit(self, function: Callable[[Draft], object]) -> tuple[bytes, JSON]:
+        """Call a function, and return its edits as one update, which is empty if it made none, and its result."""
+        made: list[bytes] = []
+        access = _Access(self._calls, self._doc, decode(self.info.schema))
+        subscription = self._doc.observe(lambda event: made.append(event.update))
+        try:
+            with closing(access), closing(Draft(access)) as draft, self._doc.transaction():
+                returned = function(draft)
+                if inspect.iscoroutine(returned):
+                    returned.close()
+                    raise Invalid("the function of agent.edit_context cannot wait: write it with `def` or `lambda`")
+                result = to_json(returned)
+        finally:
+            self._doc.unobserve(subscription)
+        (update,) = made or [b""]
+        if len(update) > UPDATE_BYTES:
+            raise too_large(len(update))
+        return update, result
+
+    def _clocks(self) -> dict[int, int]:
+        return read_state_vector(self._doc.get_state())
+
+    async def _download(
+        self, node: Endpoint, request: context_pb2.ReadForRunRequest, **options: Any
+    ) -> context_pb2.PullResponse:
+        if not request.guid:  # A whole document can take longer than the attempt at an ordinary call.
+            options["timeout"] = self._calls.timeout_s
+        call, whole, data = node.contexts.ReadForRun(request, **options), context_pb2.PullResponse(), bytearray()
+        try:
+            while isinstance(part := await call.read(), context_pb2.PullResponse):
+                whole.MergeFrom(part)
+                data += part.data
+                if len(data) > DOCUMENT_BYTES:
+                    raise Corrupt(f"{node.address} sent a document of more than {DOCUMENT_BYTES} bytes")
+        finally:
+            call.cancel()
+        whole.data = bytes(data)
+        return whole
+
+
+class _Access:
+    """The `ReplicaAccess` of one draft."""
+
+    def __init__(self, calls: ClientCalls, doc: Document, schema: JSON) -> None:
+        self._doc: Document | None = doc
+        self.actor, self.writer, self.schema = calls.actor, doc.client_id, schema
+        self.unix_ms = calls.runtime.unix_ms
+
+    @property
+    def doc(self) -> Document:
+        if self._doc is None:
+            raise Invalid("the context of agent.edit_context can be used only until the function returns")
+        return self._doc
+
+    def transaction(self, cause: str = "") -> AbstractContextManager[object]:
+        del cause
+        return self.doc.transaction()
+
+    def close(self) -> None:
+        self._doc = None
