@@ -25,7 +25,7 @@ from tests.cluster.harness.cluster import client_tls
 from tests.cluster.operations.test_backup import check_filled, fill
 
 FOLDER = Path(__file__).parents[2] / "deploy" / "systemd"
-NODE, BACKUP = "tallystick.service", "tallystick-backup.service"
+NODE, BACKUP, WORKER = "tallystick.service", "tallystick-backup.service", "tallystick-worker.service"
 WITHIN_S = 90.0
 AWS = {
     "AWS_ACCESS_KEY_ID": "testing",
@@ -54,18 +54,18 @@ def settings(name: str, root: Path) -> dict[str, str]:
 
 
 def test_the_units_are_valid(tmp_path: Path) -> None:
-    units = [tmp_path / name for name in (NODE, BACKUP, "tallystick-backup.timer")]
+    units = [tmp_path / name for name in (NODE, BACKUP, WORKER, "tallystick-backup.timer")]
     for unit in units:
         unit.write_text(installed(unit.name, tmp_path))
     assert "tallystick" not in analyze("verify", *units)  # an unknown setting is only a warning
 
 
-@pytest.mark.parametrize("name", [NODE, BACKUP])
+@pytest.mark.parametrize("name", [NODE, BACKUP, WORKER])
 def test_the_exposure_is_at_most_2_of_10(name: str) -> None:
     assert "Overall exposure" in analyze("security", "--offline=true", "--threshold=20", FOLDER / name)
 
 
-@pytest.mark.parametrize("name", [NODE, BACKUP])
+@pytest.mark.parametrize("name", [NODE, BACKUP, WORKER])
 def test_data_stays_out_of_core_files_swap_and_other_users_reach(name: str, tmp_path: Path) -> None:
     wanted = {"LimitCORE": "0", "MemorySwapMax": "0", "UMask": "0077", "NoNewPrivileges": "yes"}
     assert wanted.items() <= settings(name, tmp_path).items()

@@ -201,6 +201,7 @@ class LocalCluster(LocalProcesses):
         secrets: Iterable[SecretSource | SubjectKeys] = (),
         redact: bool = False,
         store_key: str | bytes | None = None,
+        tracing: bool = False,
     ) -> Client:
         """Return a client. It starts with these nodes, or with all, and learns the leader from any of them.
 
@@ -209,7 +210,7 @@ class LocalCluster(LocalProcesses):
                 cluster has at most 100 names.
             place: "clients"; or a node, on whose side of every cut the client is.
             history: records the client's operations, for the checkers.
-            secrets: as for `tallystick.connect`, like `redact` and `store_key`.
+            secrets: as for `tallystick.connect`, like `redact`, `store_key` and `tracing`.
 
         Raises:
             ValueError: an unknown node or place; or the name is that of a node, or of a client at another place.
@@ -229,6 +230,7 @@ class LocalCluster(LocalProcesses):
             secrets=secrets,
             redact=redact,
             store_key=store_key,
+            tracing=tracing,
             outside=self._client_environment(name, place),
         )
         return self._added(client, name, place, history)

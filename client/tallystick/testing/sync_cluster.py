@@ -122,6 +122,7 @@ class SyncLocalCluster:
         secrets: Iterable[SecretSource | SubjectKeys] = (),
         redact: bool = False,
         store_key: str | bytes | None = None,
+        tracing: bool = False,
     ) -> tallystick.sync.SyncClient:
         """Return a client. It starts with these nodes, or with all, and learns the leader from any of them.
 
@@ -130,7 +131,7 @@ class SyncLocalCluster:
                 cluster has at most 100 names.
             place: "clients"; or a node, on whose side of every cut the client is.
             history: records the client's operations, for the checkers.
-            secrets: as for `tallystick.sync.connect`, like `redact` and `store_key`.
+            secrets: as for `tallystick.sync.connect`, like `redact`, `store_key` and `tracing`.
 
         Raises:
             ValueError: an unknown node or place; or the name is that of a node, or of a client at another place.
@@ -154,6 +155,7 @@ class SyncLocalCluster:
                 secrets=secrets,
                 redact=redact,
                 store_key=store_key,
+                tracing=tracing,
             ),
         )
 

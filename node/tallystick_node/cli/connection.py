@@ -7,7 +7,7 @@ import functools
 import re
 import sys
 from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -49,7 +49,11 @@ class Connection:
     as_json: bool
     schemas: tuple[SchemaKnowledge, ...] = ()
     token_file: Path | None = None
-    previews: bool = False
+    options: Mapping[str, Any] = field(default_factory=dict)
+
+    def with_options(self, **options: Any) -> Connection:
+        """Return a copy whose clients get these further arguments of `tallystick.connect`."""
+        return replace(self, options={**self.options, **options})
 
     def knowing(self, schemas: Iterable[SchemaKnowledge]) -> Connection:
         """Return a copy with this knowledge of schemas, such as upcasters."""
@@ -112,10 +116,8 @@ class Connection:
             tls=self.tls,
             token=self.token_file if folder is None else None,  # the variable may be set for a cluster
             actor=actor,
-            pinned=pinned,
             schemas=self.schemas,
-            observe=observe,
-            previews=self.previews,
+            **{"pinned": pinned, "observe": observe, **self.options},
         )
 
 

@@ -50,6 +50,19 @@ def load_model(text: str) -> object:
     return _attribute(module, name)
 
 
+def load_secrets(text: str) -> list[object]:
+    """Return the entries for `secrets=` that a name in a module has. The client checks them.
+
+    Raises:
+        click.BadParameter: the module or name does not exist, or no name was given.
+    """
+    module, name = _module(text)
+    if not name:
+        raise click.BadParameter(f"name the sources of secrets in {text}, as in {text}:SECRETS")
+    found = _attribute(module, name)
+    return list(found) if isinstance(found, list | tuple) else [found]
+
+
 def load_workflows(texts: Sequence[str]) -> list[Workflow[Any]]:
     """Return the workflows that modules define or import, or those with the given names.
 

@@ -11,8 +11,8 @@ import threading
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
-from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, NamedTuple, TypedDict
 
 import click
@@ -23,16 +23,19 @@ from tallystick._util.printable import one_line
 from tallystick.leases.lease import DEFAULT_TTL_S
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S
 from tallystick_node.cli.connection import Connection, connection_options, upcasters_option
-from tallystick_node.cli.errors import CliError
+from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import write_json
 from tallystick_node.cli.python_objects import load_workflows
 from tallystick_node.cli.reload import Reloader
+from tallystick_node.cli.worker_options import export_spans, secrets_options
 from tallystick_node.runtime.logs import JsonFormatter, TextFormatter
+from tallystick_node.web.health import HealthServer
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 _KILLED_BY: Final = 128
 """Shells add this to the number of the signal that has ended a process."""
 _THREADS_END_S: Final = 0.3
+_OBSERVE: Final = {"client": True, "task": "task", "off": False}
 
 
 class _Options(TypedDict):
@@ -50,6 +53,7 @@ class _Started(NamedTuple):
     workflows: Sequence[Workflow[Any]]
     wait: Callable[[], Awaitable[None]]
     stop: Callable[[], Awaitable[None]]
+    is_ready: Callable[[], bool]
 
 
 @click.command()
@@ -73,8 +77,21 @@ class _Started(NamedTuple):
 @click.option("--strict", is_flag=True, help="Treat all workflows as if they had strict=True.")
 @click.option("--previews", is_flag=True, help="Store a short form of each step's arguments, for the console.")
 @click.option("--reload", is_flag=True, help="Restart when a Python file below this folder changes. For development.")
+@click.option("--health-port", type=click.IntRange(1, 65535), metavar="PORT", help="Answer /livez and /readyz here.")
+@click.option("--health-host", default="0.0.0.0", show_default=True, help="Address of --health-port.")  # noqa: S104
+@click.option("--tracing", is_flag=True, help="Make OpenTelemetry spans for runs and steps.")
+@click.option("--pinned", is_flag=True, help="Use only the given endpoints, and not those that the nodes report.")
+@click.option(
+    "--observe", type=click.Choice(list(_OBSERVE)), default="client", show_default=True,
+    help="Whose reads a mutation records: those of the whole client, those of its task, or none.",
+)  # fmt: skip
+@click.option(
+    "--data-folder", type=click.Path(file_okay=False, path_type=Path),
+    help="Folder for local copies of shared contexts.  [default: in memory]",
+)  # fmt: skip
 @connection_options
 @upcasters_option
+@secrets_options
 def work(
     connection: Connection,
     modules: Sequence[str],
@@ -83,10 +100,13 @@ def work(
     ttl_s: float,
     grace_s: float,
     actor: str,
+    health_host: str,
+    health_port: int | None,
+    observe: str,
     *,
     strict: bool,
-    previews: bool,
     reload: bool,
+    **for_client: Any,
 ) -> None:
     """Execute the runs of workflows until SIGTERM or Ctrl-C.
 
@@ -107,7 +127,9 @@ def work(
     handler.setFormatter(JsonFormatter() if connection.as_json else TextFormatter())
     logging.basicConfig(handlers=[handler])  # This does nothing if one of the modules has set up logging.
     options = _Options(concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s, strict=strict)
-    asyncio.run(_work(replace(connection, previews=previews), workflows, actor, options, reloader))
+    connection = connection.with_options(observe=_OBSERVE[observe], **for_client)
+    health_address = f"{health_host}:{health_port}" if health_port else ""
+    asyncio.run(_work(connection, workflows, actor, options, reloader, health_address))
 
 
 def _load(modules: Sequence[str], reloader: Reloader | None) -> list[Workflow[Any]]:
@@ -122,10 +144,20 @@ def _load(modules: Sequence[str], reloader: Reloader | None) -> list[Workflow[An
 
 
 async def _work(
-    connection: Connection, workflows: Sequence[Workflow[Any]], actor: str, options: _Options, reloader: Reloader | None
+    connection: Connection,
+    workflows: Sequence[Workflow[Any]],
+    actor: str,
+    options: _Options,
+    reloader: Reloader | None,
+    health_address: str,
 ) -> None:
     stopping, workers, threads = asyncio.Event(), list[_Started](), threading.enumerate()
+    kinds = len({each.is_async for each in workflows})
     async with AsyncExitStack() as stack:
+        if connection.options["tracing"]:
+            stack.callback(export_spans())
+        if health_address:
+            await _answer_probes(stack, health_address, lambda: sum(each.is_ready() for each in workers) == kinds)
         for start, is_async in ((_start_plain, False), (_start_async, True)):
             if of_kind := [each for each in workflows if each.is_async == is_async]:
                 workers.append(await start(stack, connection, of_kind, actor, options))
@@ -150,6 +182,16 @@ async def _work(
             _exit_now()
 
 
+async def _answer_probes(stack: AsyncExitStack, address: str, is_ready: Callable[[], bool]) -> None:
+    server = HealthServer(is_ready)
+    try:
+        await server.start(address)
+    except (OSError, ValueError) as error:
+        advice = "Choose another --health-port or --health-host."
+        raise CliError(f"cannot answer probes at {address}: {error}", ExitCode.UNAVAILABLE, advice) from None
+    stack.push_async_callback(server.stop)
+
+
 def _has_busy_pool(earlier: Sequence[threading.Thread]) -> bool:
     """Return whether a thread of a pool, other than the earlier ones, is running a task."""
     return any(is_in_pool_task(each) for each in threading.enumerate() if each not in earlier)
@@ -169,7 +211,7 @@ async def _start_async(
     client = await stack.enter_async_context(connection.open_for_worker(actor=actor))
     worker = await stack.enter_async_context(client.worker(*workflows, **options))
     connection.notice_if_unreachable(client, "the worker keeps trying")
-    return _Started(worker.holder, workflows, worker.wait, worker.stop)
+    return _Started(worker.holder, workflows, worker.wait, worker.stop, lambda: worker.is_ready)
 
 
 async def _start_plain(
@@ -179,6 +221,8 @@ async def _start_plain(
     from tallystick._blocking.portal import Portal
     from tallystick.sync import SyncClient
 
+    if folder := connection.options["data_folder"]:  # Two clients cannot open the same copy of a context.
+        connection = connection.with_options(data_folder=folder / "plain")
     inner = connection.open_for_worker(actor=actor)
     client = stack.enter_context(SyncClient(Portal(), inner))
     worker = stack.enter_context(client.worker(*workflows, **options))
@@ -187,7 +231,7 @@ async def _start_plain(
     threads, loop = ThreadPoolExecutor(2, "tallystick-work"), asyncio.get_running_loop()
     stack.callback(threads.shutdown, wait=False)
     wait, stop = (partial(loop.run_in_executor, threads, method) for method in (worker.wait, worker.stop))
-    return _Started(worker.holder, workflows, wait, stop)
+    return _Started(worker.holder, workflows, wait, stop, lambda: worker.is_ready)
 
 
 def _on_signals(stop: Callable[[], None]) -> None:

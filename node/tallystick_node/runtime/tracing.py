@@ -12,21 +12,16 @@ from typing import Any, Final
 
 import grpc
 from opentelemetry import trace
-from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
-from opentelemetry.sdk.resources import OTELResourceDetector, Resource
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
 from tallystick import __version__
 from tallystick._rpc.tracing import PROPAGATOR, start_span
 from tallystick_node.api.calls import Context
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.encoding.traces import with_trace_id
+from tallystick_node.host.span_export import start_export
 from tallystick_node.services.applier import Outcomes
 from tallystick_node.services.replicated_log import ReplicatedLog
 
-_EXPORT_S: Final = 3.0
-"""Time for sending a batch of spans. It is short, since a stopping node waits for the last batches."""
 _PATH: Final = "/v1/traces"
 
 _tracer: Final = trace.get_tracer("tallystick_node", __version__)
@@ -41,11 +36,7 @@ def export_spans(config: NodeConfig, endpoint: str) -> Iterator[None]:
         "service.instance.id": config.node_id,
         "service.version": __version__,
     }
-    resource = Resource.create(names).merge(OTELResourceDetector().detect())  # the operator's variables come first
-    provider = TracerProvider(resource=resource, shutdown_on_exit=False)
-    url = endpoint.rstrip("/").removesuffix(_PATH) + _PATH
-    provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(url, timeout=_EXPORT_S)))
-    trace.set_tracer_provider(provider)
+    provider = start_export(names, endpoint.rstrip("/").removesuffix(_PATH) + _PATH)
     for handler in logging.getLogger().handlers:
         handler.addFilter(add_trace_id)
     try:

@@ -18,6 +18,7 @@ from tallystick_node.cli.connection import Connection, connection_options, upcas
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import write_json
 from tallystick_node.cli.python_objects import load_workflows
+from tallystick_node.cli.worker_options import secrets_options
 
 
 @click.command()
@@ -31,6 +32,7 @@ from tallystick_node.cli.python_objects import load_workflows
 )  # fmt: skip
 @connection_options
 @upcasters_option
+@secrets_options
 def check(connection: Connection, modules: Sequence[str], ignore: Sequence[str], **options: Any) -> None:
     """Replay the open runs with new code, before you deploy it.
 

@@ -171,7 +171,7 @@ def cancel(
     descendants: bool,
     yes: bool,
 ) -> None:
-    """Cancel a run and its children, or all open runs that the filters select.
+    """Cancel a run and its children, or all runs that filters select.
 
     A queued run ends at once. A run that has begun ends when a worker has executed its cleanup code.
 
@@ -209,7 +209,7 @@ async def _cancel(connection: Connection, name: str, run_id: str, *, force: bool
 @YES
 @connection_options
 def retry(connection: Connection, name: str | None, run_id: str | None, selection: Selection, *, yes: bool) -> None:
-    """Queue a failed run again, or all failed runs that the filters select.
+    """Queue a failed run again, or all runs that filters select.
 
     The run keeps the results of its finished steps, and forgets only the error that ended it.
 
@@ -253,7 +253,7 @@ def resolve(
     *,
     yes: bool,
 ) -> None:
-    """Let a held run continue, or all held runs that the filters select.
+    """Let a held run continue, or all runs that filters select.
 
     A strict run is held if its replay would repeat an effect with other arguments. With `keep`, the new call gets the
     result of the stored one. With `repeat`, the call is made with a new effect key, so the effect happens again.
