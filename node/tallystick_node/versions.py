@@ -64,6 +64,8 @@ class Since(enum.IntEnum):
 
     ARGUMENT_DETAILS = 8
     """The arguments of a run can have further keys, which don't identify it."""
+    BUDGETS = 8
+    """Runs and schedules can have budgets."""
     CONFIRMED_TIME = 8
     """The leader's answer to a read has cluster time, and a delayed claim doesn't shorten the time limit of a run."""
     EXPECTED_HASHES = 8
@@ -72,6 +74,10 @@ class Since(enum.IntEnum):
     """Nodes tell each other which workers are connected to them."""
     RUN_EDITS = 8
     """Workflows edit contexts, and no node converts such an edit after a compaction."""
+    IDLE_AGENTS = 8
+    """A deletion can skip the agents that are in use."""
+    QUEUE_ORDER = 8
+    """Runs that have begun are claimed before new ones, and a start can replace runs that have not begun."""
     RUN_LIFECYCLE = 8
     """Runs have marks, a run that may kill workers is executed alone, and expiry keeps what open runs need."""
 

@@ -48,6 +48,7 @@ nav:
           - Examples: repository/examples/README.md
   - How-to:
       - how-to/chat.md
+      - how-to/budgets.md
       - how-to/approvals.md
       - how-to/team.md
       - how-to/timers.md

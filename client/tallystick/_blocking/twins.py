@@ -2105,6 +2105,7 @@ class SyncAgent:
                 number of seconds.
             if_busy: What to do if the agent has a run that is due or has begun. `"queue"` waits behind that run,
                 `"reject"` raises `Conflict`, and `"interrupt"` cancels that run and those queued behind it.
+                `"replace"` cancels the agent's runs of this workflow that haven't begun, also those that are due later.
 
         Returns:
             A `RunHandle`, with which you can wait for the result, follow the output or cancel the run.

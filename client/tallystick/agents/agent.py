@@ -85,7 +85,7 @@ from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnaps
 from tallystick.schemas.version_cache import has_no_state
 from tallystick.v1 import common_pb2, reads_pb2
 from tallystick.workflows import handle
-from tallystick.workflows.decorator import FirstT, P, SecondT, Startable, Workflow, stored_call
+from tallystick.workflows.decorator import FirstT, P, SecondT, Startable, Workflow, budget_of, stored_call
 from tallystick.workflows.execution import Execution, current_execution
 from tallystick.workflows.handle import ResultT, RunHandle
 from tallystick.workflows.results import results
@@ -1293,6 +1293,7 @@ class Agent:
                 number of seconds.
             if_busy: What to do if the agent has a run that is due or has begun. `"queue"` waits behind that run,
                 `"reject"` raises `Conflict`, and `"interrupt"` cancels that run and those queued behind it.
+                `"replace"` cancels the agent's runs of this workflow that haven't begun, also those that are due later.
 
         Returns:
             A `RunHandle`, with which you can wait for the result, follow the output or cancel the run.
@@ -1305,7 +1306,7 @@ class Agent:
         """
         name, arguments = stored_call(workflow, args, kwargs)
         run_id = await handle.start(
-            self._workflows, start_request(self._ref, name, id, at, timeout, if_busy), arguments
+            self._workflows, start_request(self._ref, name, id, at, timeout, if_busy, budget_of(workflow)), arguments
         )
         return RunHandle(self._workflows, self.name, run_id, None if isinstance(workflow, str) else workflow.types)
 
@@ -1532,7 +1533,7 @@ class Agent:
         timezone = str(timezone) if isinstance(timezone, tzinfo) else timezone
         check_text(name=name, cron=cron, timezone=timezone)
         return await handle.schedule(
-            self._workflows, self._ref, name, *stored_call(workflow, args, kwargs), cron, timezone
+            self._workflows, self._ref, name, *stored_call(workflow, args, kwargs), cron, timezone, budget_of(workflow)
         )
 
     async def unschedule(self, name: str) -> None:

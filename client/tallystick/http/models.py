@@ -80,7 +80,7 @@ class NewRun(_Body):
     at: Time | None = None
     delay_s: Seconds | None = None
     timeout_s: Seconds | None = None
-    if_busy: Literal["queue", "reject", "interrupt"] = "queue"
+    if_busy: Literal["queue", "reject", "interrupt", "replace"] = "queue"
 
 
 class NewMessage(_Body):

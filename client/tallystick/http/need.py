@@ -34,7 +34,8 @@ class Need:
             include the results of steps, and "run" includes a run's arguments, result and error.
         branch: the branch of a state, a log or checkpoints; otherwise "".
         run: the id of the run that is read, followed, cancelled or retried.
-        run_workflow: the workflow of that run, or "" if there is no such run.
+        run_workflow: the workflow of that run, or "" if there is no such run. A start with `"if_busy": "replace"`
+            also needs a "cancel" that has this field and no `run`.
         force: whether a cancel ends the run without letting it clean up.
         question_id: with "answer", the id of the question.
         question: that question, or None if there is none.

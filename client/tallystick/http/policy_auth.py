@@ -85,7 +85,10 @@ class PolicyAuth(Auth):
                 _require("retry a run that she may not start", policy.may_start(run.workflow, run.arguments))
             case "cancel":
                 _require("force a cancel", not need.force)
-                _require("cancel this run", (await self._store.run(need.agent, need.run)).workflow in policy.cancel)
+                workflow = need.run_workflow or (await self._store.run(need.agent, need.run)).workflow
+                _require(
+                    "cancel this run" if need.run else "replace runs that she may not cancel", workflow in policy.cancel
+                )
             case "answer":
                 question = (await with_stored_facts(request, need)).question  # Without one, `admit` answers with 404.
                 _require("answer this question", question is None or await self.shows(request, question))
@@ -127,7 +130,9 @@ class PolicyAuth(Auth):
             if known is None:  # A repeated request adds no run.
                 may_cancel = self._policy.cancel.issuperset(run.workflow for run in interrupted)
                 _require("interrupt a run that she may not cancel", may_cancel)
-                self._check_limit(set(open_runs).difference(interrupted))
+                replacing = (agent, (await request.json())["workflow"]) if if_busy == "replace" else None
+                replaced = [run for run in open_runs if (run.agent, run.workflow) == replacing and not run.has_begun]
+                self._check_limit(set(open_runs).difference(interrupted, replaced))
             started = await start("queue" if if_busy == "interrupt" else if_busy)
             try:
                 for run in interrupted:  # The newest comes first, so none begins because the one before it has ended.

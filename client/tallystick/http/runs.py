@@ -52,6 +52,8 @@ async def start_run(
     """Store a run of a workflow, which a worker then executes."""
     text = (await request.body()).decode("utf-8-sig")
     store = await admit(request, Need("start", agent, workflow=body.workflow, body=text))
+    if body.if_busy == "replace":
+        await auth_of(request).check(request, Need("cancel", agent, run_workflow=body.workflow))
     if reserved := _OPTIONS_OF_START & body.kwargs.keys():
         raise Invalid(f"no workflow has a parameter named {min(reserved)}", metadata={"field": "kwargs"})
     if body.at is not None and body.delay_s is not None:

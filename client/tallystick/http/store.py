@@ -39,6 +39,7 @@ class OpenRun(NamedTuple):
     number: int
     workflow: str
     is_due: bool
+    has_begun: bool
 
 
 class Store:
@@ -94,7 +95,7 @@ class Store:
         async for page in self._workflows.pages(prefix, "", "", [each for each in RunStatus if not each.has_ended]):
             for run in page.runs:
                 is_due = run.started_unix_ms > 0 or run.due_unix_ms <= page.now_unix_ms
-                found.append(OpenRun(run.agent, run.id, run.number, run.workflow, is_due))
+                found.append(OpenRun(run.agent, run.id, run.number, run.workflow, is_due, run.started_unix_ms > 0))
         return found
 
     async def question(self, agent: str, question_id: str) -> Question:

@@ -23,7 +23,7 @@ from tallystick._model import convert
 from tallystick._model.events import LeaseEvent
 from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency, Revision
-from tallystick._rpc.calls import Calls
+from tallystick._rpc.calls import AnswerT, Calls
 from tallystick._rpc.environment import SystemEnvironment
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import watch
@@ -527,15 +527,16 @@ class ClaimedLease(Lease):
         """Send a write under this lease, as the agent's own writes are sent."""
         return await self._fence.send(request, send)
 
-    async def ended_by(self, request: Awaitable[object]) -> None:
-        """Wait for a request that releases the lease on the nodes."""
+    async def ended_by(self, request: Awaitable[AnswerT]) -> AnswerT:
+        """Return the answer to a request that releases the lease on the nodes."""
         try:
-            await request
+            answer = await request
         except StaleOwner:
             self.lose()
             raise
         self._has_ended = True
         self.lose()
+        return answer
 
     def lose(self) -> None:
         """Stop using and renewing the lease."""

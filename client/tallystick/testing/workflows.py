@@ -76,7 +76,7 @@ class _Driver:
         run: RunHandle[Any],
     ) -> None:
         self._cluster, self._client, self._blocking, self._run = cluster, client, blocking, run
-        self._workflows = _with_children(workflow)
+        self._workflows = _with_children(workflow.declared)
         self._ahead_s = self._looked_s = 0.0
 
     async def finish(self, executed: asyncio.Event) -> None:

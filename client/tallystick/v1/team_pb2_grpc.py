@@ -50,6 +50,16 @@ class TeamServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_team__pb2.DeleteTeamRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_team__pb2.DeleteTeamResponse.FromString,
                 _registered_method=True)
+        self.FindIdleAgents = channel.unary_unary(
+                '/tallystick.v1.TeamService/FindIdleAgents',
+                request_serializer=tallystick_dot_v1_dot_team__pb2.FindIdleAgentsRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_team__pb2.FindIdleAgentsResponse.FromString,
+                _registered_method=True)
+        self.DeleteIdleAgents = channel.unary_unary(
+                '/tallystick.v1.TeamService/DeleteIdleAgents',
+                request_serializer=tallystick_dot_v1_dot_team__pb2.DeleteIdleAgentsRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_team__pb2.DeleteTeamResponse.FromString,
+                _registered_method=True)
         self.TakeTeamCheckpoint = channel.unary_unary(
                 '/tallystick.v1.TeamService/TakeTeamCheckpoint',
                 request_serializer=tallystick_dot_v1_dot_team__pb2.TakeTeamCheckpointRequest.SerializeToString,
@@ -98,6 +108,20 @@ class TeamServiceServicer(object):
 
     def DeleteTeam(self, request, context):
         """Deletes the agents with a name prefix, as many as one command may. Refused as BEHIND until all nodes support it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FindIdleAgents(self, request, context):
+        """Says which agents with a name prefix are idle, in pages. Refused as BEHIND until all nodes support it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteIdleAgents(self, request, context):
+        """Deletes those of the named agents that are still idle, as many as one command may.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -152,6 +176,16 @@ def add_TeamServiceServicer_to_server(servicer, server):
             'DeleteTeam': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteTeam,
                     request_deserializer=tallystick_dot_v1_dot_team__pb2.DeleteTeamRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_team__pb2.DeleteTeamResponse.SerializeToString,
+            ),
+            'FindIdleAgents': grpc.unary_unary_rpc_method_handler(
+                    servicer.FindIdleAgents,
+                    request_deserializer=tallystick_dot_v1_dot_team__pb2.FindIdleAgentsRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_team__pb2.FindIdleAgentsResponse.SerializeToString,
+            ),
+            'DeleteIdleAgents': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteIdleAgents,
+                    request_deserializer=tallystick_dot_v1_dot_team__pb2.DeleteIdleAgentsRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_team__pb2.DeleteTeamResponse.SerializeToString,
             ),
             'TakeTeamCheckpoint': grpc.unary_unary_rpc_method_handler(
@@ -261,6 +295,60 @@ class TeamService(object):
             target,
             '/tallystick.v1.TeamService/DeleteTeam',
             tallystick_dot_v1_dot_team__pb2.DeleteTeamRequest.SerializeToString,
+            tallystick_dot_v1_dot_team__pb2.DeleteTeamResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FindIdleAgents(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.TeamService/FindIdleAgents',
+            tallystick_dot_v1_dot_team__pb2.FindIdleAgentsRequest.SerializeToString,
+            tallystick_dot_v1_dot_team__pb2.FindIdleAgentsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteIdleAgents(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.TeamService/DeleteIdleAgents',
+            tallystick_dot_v1_dot_team__pb2.DeleteIdleAgentsRequest.SerializeToString,
             tallystick_dot_v1_dot_team__pb2.DeleteTeamResponse.FromString,
             options,
             channel_credentials,

@@ -41,6 +41,10 @@ class TeamServiceStub:
     """A transaction that also deletes agents, or only that. Refused as BEHIND until all nodes support it."""
     DeleteTeam: _grpc.UnaryUnaryMultiCallable[_team_pb2.DeleteTeamRequest, _team_pb2.DeleteTeamResponse]
     """Deletes the agents with a name prefix, as many as one command may. Refused as BEHIND until all nodes support it."""
+    FindIdleAgents: _grpc.UnaryUnaryMultiCallable[_team_pb2.FindIdleAgentsRequest, _team_pb2.FindIdleAgentsResponse]
+    """Says which agents with a name prefix are idle, in pages. Refused as BEHIND until all nodes support it."""
+    DeleteIdleAgents: _grpc.UnaryUnaryMultiCallable[_team_pb2.DeleteIdleAgentsRequest, _team_pb2.DeleteTeamResponse]
+    """Deletes those of the named agents that are still idle, as many as one command may."""
     TakeTeamCheckpoint: _grpc.UnaryUnaryMultiCallable[_team_pb2.TakeTeamCheckpointRequest, _team_pb2.TakeTeamCheckpointResponse]
     """Records the heads of several logs under one name, all at the same revision."""
     GetTeamCheckpoint: _grpc.UnaryUnaryMultiCallable[_team_pb2.GetTeamCheckpointRequest, _team_pb2.GetTeamCheckpointResponse]
@@ -63,6 +67,10 @@ class TeamServiceAsyncStub(TeamServiceStub):
     """A transaction that also deletes agents, or only that. Refused as BEHIND until all nodes support it."""
     DeleteTeam: _aio.UnaryUnaryMultiCallable[_team_pb2.DeleteTeamRequest, _team_pb2.DeleteTeamResponse]  # type: ignore[assignment]
     """Deletes the agents with a name prefix, as many as one command may. Refused as BEHIND until all nodes support it."""
+    FindIdleAgents: _aio.UnaryUnaryMultiCallable[_team_pb2.FindIdleAgentsRequest, _team_pb2.FindIdleAgentsResponse]  # type: ignore[assignment]
+    """Says which agents with a name prefix are idle, in pages. Refused as BEHIND until all nodes support it."""
+    DeleteIdleAgents: _aio.UnaryUnaryMultiCallable[_team_pb2.DeleteIdleAgentsRequest, _team_pb2.DeleteTeamResponse]  # type: ignore[assignment]
+    """Deletes those of the named agents that are still idle, as many as one command may."""
     TakeTeamCheckpoint: _aio.UnaryUnaryMultiCallable[_team_pb2.TakeTeamCheckpointRequest, _team_pb2.TakeTeamCheckpointResponse]  # type: ignore[assignment]
     """Records the heads of several logs under one name, all at the same revision."""
     GetTeamCheckpoint: _aio.UnaryUnaryMultiCallable[_team_pb2.GetTeamCheckpointRequest, _team_pb2.GetTeamCheckpointResponse]  # type: ignore[assignment]
@@ -100,6 +108,22 @@ class TeamServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_team_pb2.DeleteTeamResponse, _abc.Awaitable[_team_pb2.DeleteTeamResponse]]:
         """Deletes the agents with a name prefix, as many as one command may. Refused as BEHIND until all nodes support it."""
+
+    @_abc_1.abstractmethod
+    def FindIdleAgents(
+        self,
+        request: _team_pb2.FindIdleAgentsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_team_pb2.FindIdleAgentsResponse, _abc.Awaitable[_team_pb2.FindIdleAgentsResponse]]:
+        """Says which agents with a name prefix are idle, in pages. Refused as BEHIND until all nodes support it."""
+
+    @_abc_1.abstractmethod
+    def DeleteIdleAgents(
+        self,
+        request: _team_pb2.DeleteIdleAgentsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_team_pb2.DeleteTeamResponse, _abc.Awaitable[_team_pb2.DeleteTeamResponse]]:
+        """Deletes those of the named agents that are still idle, as many as one command may."""
 
     @_abc_1.abstractmethod
     def TakeTeamCheckpoint(

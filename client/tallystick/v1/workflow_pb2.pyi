@@ -78,6 +78,8 @@ class _IfBusyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_IfBusy.ValueTy
     """the request is refused as AGENT_BUSY"""
     IF_BUSY_INTERRUPT: _IfBusy.ValueType  # 2
     """the runs that are in the way are cancelled"""
+    IF_BUSY_REPLACE: _IfBusy.ValueType  # 3
+    """the runs of this workflow that have not begun are cancelled, also those due later"""
 
 class IfBusy(_IfBusy, metaclass=_IfBusyEnumTypeWrapper): ...
 
@@ -87,6 +89,8 @@ IF_BUSY_REJECT: IfBusy.ValueType  # 1
 """the request is refused as AGENT_BUSY"""
 IF_BUSY_INTERRUPT: IfBusy.ValueType  # 2
 """the runs that are in the way are cancelled"""
+IF_BUSY_REPLACE: IfBusy.ValueType  # 3
+"""the runs of this workflow that have not begun are cancelled, also those due later"""
 Global___IfBusy: _TypeAlias = IfBusy  # noqa: Y015
 
 class _OutputKind:
@@ -193,6 +197,8 @@ class RunInfo(_message.Message):
     BEHIND_READY_UNIX_MS_FIELD_NUMBER: _builtins.int
     TAKERS_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    CANCEL_DETAIL_FIELD_NUMBER: _builtins.int
+    UNREPORTED_FIELD_NUMBER: _builtins.int
     agent: _builtins.str
     id: _builtins.str
     number: _builtins.int
@@ -250,12 +256,18 @@ class RunInfo(_message.Message):
     """of GetRun and ListRuns, once this run or that of `behind` has been ready for 5 s"""
     timeout_ms: _builtins.int
     """its time limit; 0: none"""
+    cancel_detail: _builtins.str
+    """why it is cancelled, where `cancel` is too coarse: a budget, or a replacement"""
     @_builtins.property
     def parent(self) -> Global___RunName: ...
     @_builtins.property
     def questions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def awaited(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunName]: ...
+    @_builtins.property
+    def unreported(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """it is done, and its usage lacks these figures of its budget"""
+
     def __init__(
         self,
         *,
@@ -296,10 +308,12 @@ class RunInfo(_message.Message):
         behind_ready_unix_ms: _builtins.int = ...,
         takers: Global___Takers.ValueType = ...,
         timeout_ms: _builtins.int = ...,
+        cancel_detail: _builtins.str = ...,
+        unreported: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "cancel", b"cancel", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "cancel", b"cancel", "cancel_detail", b"cancel_detail", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "unreported", b"unreported", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -413,6 +427,7 @@ class StartRunRequest(_message.Message):
     DETAILED_ARGUMENTS_FIELD_NUMBER: _builtins.int
     RESERVES_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
+    BUDGET_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -433,6 +448,8 @@ class StartRunRequest(_message.Message):
     """The caller executes the run itself. Whenever the run is ready, workers leave it alone for ten seconds."""
     for_run: _builtins.str
     """the token of the run that writes this; refused as StaleOwner if that run is gone"""
+    budget: _builtins.bytes
+    """a JSON object with amounts of usage; empty: the run gets that of its first claim"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -455,10 +472,11 @@ class StartRunRequest(_message.Message):
         detailed_arguments: _builtins.bytes = ...,
         reserves: _builtins.bool = ...,
         for_run: _builtins.str = ...,
+        budget: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "delay_ms", b"delay_ms", "detailed_arguments", b"detailed_arguments", "for_run", b"for_run", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "reserves", b"reserves", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "budget", b"budget", "continues", b"continues", "delay_ms", b"delay_ms", "detailed_arguments", b"detailed_arguments", "for_run", b"for_run", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "reserves", b"reserves", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -795,6 +813,45 @@ class ResumeRunsResponse(_message.Message):
 Global___ResumeRunsResponse: _TypeAlias = ResumeRunsResponse  # noqa: Y015
 
 @_typing.final
+class CheckRunOptionsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckRunOptionsRequest: _TypeAlias = CheckRunOptionsRequest  # noqa: Y015
+
+@_typing.final
+class CheckRunOptionsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckRunOptionsResponse: _TypeAlias = CheckRunOptionsResponse  # noqa: Y015
+
+@_typing.final
 class SendMessageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -903,6 +960,7 @@ class SetScheduleRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
+    BUDGET_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -914,6 +972,8 @@ class SetScheduleRequest(_message.Message):
     """identifies a retry, so that a delayed attempt undoes no later change; it may be empty"""
     for_run: _builtins.str
     """the token of the run that writes this; refused as StaleOwner if that run is gone"""
+    budget: _builtins.bytes
+    """for each of its runs, as in StartRunRequest"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     def __init__(
@@ -928,10 +988,11 @@ class SetScheduleRequest(_message.Message):
         actor: _builtins.str = ...,
         key: _builtins.str = ...,
         for_run: _builtins.str = ...,
+        budget: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "cron", b"cron", "for_run", b"for_run", "key", b"key", "name", b"name", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "budget", b"budget", "cron", b"cron", "for_run", b"for_run", "key", b"key", "name", b"name", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1402,6 +1463,7 @@ class ClaimRunsRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     IS_REPEATED_FIELD_NUMBER: _builtins.int
+    BUDGETS_FIELD_NUMBER: _builtins.int
     claim: _builtins.str
     """identifies a retry"""
     ttl_ms: _builtins.int
@@ -1415,6 +1477,10 @@ class ClaimRunsRequest(_message.Message):
     def max_recoveries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """one for each workflow"""
 
+    @_builtins.property
+    def budgets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """none, or one for each workflow; for new runs that were started without a budget"""
+
     def __init__(
         self,
         *,
@@ -1425,10 +1491,11 @@ class ClaimRunsRequest(_message.Message):
         limit: _builtins.int = ...,
         actor: _builtins.str = ...,
         is_repeated: _builtins.bool = ...,
+        budgets: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "claim", b"claim", "is_repeated", b"is_repeated", "limit", b"limit", "max_recoveries", b"max_recoveries", "ttl_ms", b"ttl_ms", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "budgets", b"budgets", "claim", b"claim", "is_repeated", b"is_repeated", "limit", b"limit", "max_recoveries", b"max_recoveries", "ttl_ms", b"ttl_ms", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1526,21 +1593,27 @@ class AddOutputResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    OVER_BUDGET_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the indexes of the batches whose runs this worker has lost"""
 
+    @_builtins.property
+    def over_budget(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the indexes of the batches whose runs a budget has cancelled"""
+
     def __init__(
         self,
         *,
         header: _common_pb2.ResponseHeader | None = ...,
         refused: _abc.Iterable[_builtins.int] | None = ...,
+        over_budget: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "refused", b"refused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "over_budget", b"over_budget", "refused", b"refused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

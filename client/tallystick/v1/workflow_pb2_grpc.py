@@ -76,6 +76,11 @@ class WorkflowServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.ResumeRunsRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_workflow__pb2.ResumeRunsResponse.FromString,
                 _registered_method=True)
+        self.CheckRunOptions = channel.unary_unary(
+                '/tallystick.v1.WorkflowService/CheckRunOptions',
+                request_serializer=tallystick_dot_v1_dot_workflow__pb2.CheckRunOptionsRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_workflow__pb2.CheckRunOptionsResponse.FromString,
+                _registered_method=True)
         self.SendMessage = channel.unary_unary(
                 '/tallystick.v1.WorkflowService/SendMessage',
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.SendMessageRequest.SerializeToString,
@@ -204,6 +209,13 @@ class WorkflowServiceServicer(object):
 
     def ResumeRuns(self, request, context):
         """Lets the runs and schedules of a restored store start again.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckRunOptions(self, request, context):
+        """Refused as BEHIND until all nodes know budgets and IF_BUSY_REPLACE. Older nodes would ignore a budget.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -352,6 +364,11 @@ def add_WorkflowServiceServicer_to_server(servicer, server):
                     servicer.ResumeRuns,
                     request_deserializer=tallystick_dot_v1_dot_workflow__pb2.ResumeRunsRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_workflow__pb2.ResumeRunsResponse.SerializeToString,
+            ),
+            'CheckRunOptions': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckRunOptions,
+                    request_deserializer=tallystick_dot_v1_dot_workflow__pb2.CheckRunOptionsRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_workflow__pb2.CheckRunOptionsResponse.SerializeToString,
             ),
             'SendMessage': grpc.unary_unary_rpc_method_handler(
                     servicer.SendMessage,
@@ -647,6 +664,33 @@ class WorkflowService(object):
             '/tallystick.v1.WorkflowService/ResumeRuns',
             tallystick_dot_v1_dot_workflow__pb2.ResumeRunsRequest.SerializeToString,
             tallystick_dot_v1_dot_workflow__pb2.ResumeRunsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckRunOptions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.WorkflowService/CheckRunOptions',
+            tallystick_dot_v1_dot_workflow__pb2.CheckRunOptionsRequest.SerializeToString,
+            tallystick_dot_v1_dot_workflow__pb2.CheckRunOptionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -46,6 +46,8 @@ class WorkflowServiceStub:
     RetryRun: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.RetryRunRequest, _workflow_pb2.RunResponse]
     ResumeRuns: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.ResumeRunsRequest, _workflow_pb2.ResumeRunsResponse]
     """Lets the runs and schedules of a restored store start again."""
+    CheckRunOptions: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.CheckRunOptionsRequest, _workflow_pb2.CheckRunOptionsResponse]
+    """Refused as BEHIND until all nodes know budgets and IF_BUSY_REPLACE. Older nodes would ignore a budget."""
     SendMessage: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.SendMessageRequest, _workflow_pb2.SendMessageResponse]
     SetSchedule: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.SetScheduleRequest, _workflow_pb2.ScheduleResponse]
     DeleteSchedule: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.DeleteScheduleRequest, _workflow_pb2.ScheduleResponse]
@@ -93,6 +95,8 @@ class WorkflowServiceAsyncStub(WorkflowServiceStub):
     RetryRun: _aio.UnaryUnaryMultiCallable[_workflow_pb2.RetryRunRequest, _workflow_pb2.RunResponse]  # type: ignore[assignment]
     ResumeRuns: _aio.UnaryUnaryMultiCallable[_workflow_pb2.ResumeRunsRequest, _workflow_pb2.ResumeRunsResponse]  # type: ignore[assignment]
     """Lets the runs and schedules of a restored store start again."""
+    CheckRunOptions: _aio.UnaryUnaryMultiCallable[_workflow_pb2.CheckRunOptionsRequest, _workflow_pb2.CheckRunOptionsResponse]  # type: ignore[assignment]
+    """Refused as BEHIND until all nodes know budgets and IF_BUSY_REPLACE. Older nodes would ignore a budget."""
     SendMessage: _aio.UnaryUnaryMultiCallable[_workflow_pb2.SendMessageRequest, _workflow_pb2.SendMessageResponse]  # type: ignore[assignment]
     SetSchedule: _aio.UnaryUnaryMultiCallable[_workflow_pb2.SetScheduleRequest, _workflow_pb2.ScheduleResponse]  # type: ignore[assignment]
     DeleteSchedule: _aio.UnaryUnaryMultiCallable[_workflow_pb2.DeleteScheduleRequest, _workflow_pb2.ScheduleResponse]  # type: ignore[assignment]
@@ -185,6 +189,14 @@ class WorkflowServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_workflow_pb2.ResumeRunsResponse, _abc.Awaitable[_workflow_pb2.ResumeRunsResponse]]:
         """Lets the runs and schedules of a restored store start again."""
+
+    @_abc_1.abstractmethod
+    def CheckRunOptions(
+        self,
+        request: _workflow_pb2.CheckRunOptionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_workflow_pb2.CheckRunOptionsResponse, _abc.Awaitable[_workflow_pb2.CheckRunOptionsResponse]]:
+        """Refused as BEHIND until all nodes know budgets and IF_BUSY_REPLACE. Older nodes would ignore a budget."""
 
     @_abc_1.abstractmethod
     def SendMessage(

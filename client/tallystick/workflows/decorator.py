@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 from tallystick._inspection.closures import captured
 from tallystick._model.json import JSON, check_text
@@ -16,6 +17,7 @@ from tallystick.errors import Invalid
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.step_function import is_async, is_generator
 from tallystick.workflows.arguments import Arguments, Input, read_arguments
+from tallystick.workflows.budgets import budget_text
 
 P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
@@ -41,12 +43,19 @@ class Workflow(Generic[ResultT]):
     _result: ResultT  # Only type checkers read it, through `Startable`.
 
     def __init__(
-        self, function: Callable[..., Any], name: str | None, max_recoveries: int, strict: bool = False
+        self,
+        function: Callable[..., Any],
+        name: str | None,
+        max_recoveries: int,
+        strict: bool = False,
+        budget: Mapping[str, float] | None = None,
     ) -> None:
         self.function: Final = function
         self.name: Final[str] = name if name is not None else getattr(function, "__name__", "")
         self.max_recoveries: Final = max_recoveries
         self.strict: Final = strict
+        self.budget_text = budget_text(budget)
+        self.declared: Final = self  # A copy with other options still refers to this one.
         self.is_async: Final = is_async(function)
         self.types: Final = Types(function)
         self._signature = signature(function)
@@ -59,6 +68,22 @@ class Workflow(Generic[ResultT]):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.function(*args, **kwargs)
+
+    def with_options(self, *, budget: Mapping[str, float]) -> Self:
+        """Return this workflow with another budget, to pass to `Agent.start`, `Agent.run` or `Agent.schedule`.
+
+        Example:
+            await agent.start(report.with_options(budget={"dollars": 20}), "acme")
+
+        Args:
+            budget: Replaces the whole budget that `tallystick.workflow` has declared. Pass `{}` for none.
+
+        Raises:
+            Invalid: An amount is not a finite number above 0.
+        """
+        changed = copy.copy(self)
+        changed.budget_text = budget_text(budget) or self.budget_text
+        return changed
 
     def check_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         """Raise `TypeError` if the function cannot be called with an agent and these arguments."""
@@ -190,7 +215,13 @@ def workflow(function: Callable[P, ResultT], /) -> TypedWorkflow[P, ResultT, Res
 
 
 @overload
-def workflow(*, name: str | None = None, max_recoveries: int = MAX_RECOVERIES, strict: bool = False) -> _Decorator: ...
+def workflow(
+    *,
+    name: str | None = None,
+    max_recoveries: int = MAX_RECOVERIES,
+    strict: bool = False,
+    budget: Mapping[str, float] | None = None,
+) -> _Decorator: ...
 
 
 def workflow(
@@ -200,6 +231,7 @@ def workflow(
     name: str | None = None,
     max_recoveries: int = MAX_RECOVERIES,
     strict: bool = False,
+    budget: Mapping[str, float] | None = None,
 ) -> Any:
     """Make a function a workflow, whose runs are stored so that any worker can execute and continue them.
 
@@ -220,14 +252,16 @@ def workflow(
         strict: If true, a replay that would repeat an effect with other arguments is held until `RunHandle.resolve`,
             and a run with an argument that doesn't fit its annotation fails before its code begins. By default, both
             only get a warning.
+        budget: Amounts for up to 32 figures of `tallystick.usage`, such as `{"dollars": 5}`. Once a run and its
+            descendants have used one of them up, they are all cancelled. Steps that are in progress can use more.
 
     Raises:
         Invalid: The function is a method, a generator or a nested function that has captured values, or it has a
             parameter named `id`, `at`, `timeout` or `if_busy`, which are the options of `Agent.start`.
     """
     if function is None:
-        return functools.partial(Workflow, name=name, max_recoveries=max_recoveries, strict=strict)
-    return Workflow(function, name, max_recoveries, strict)
+        return functools.partial(Workflow, name=name, max_recoveries=max_recoveries, strict=strict, budget=budget)
+    return Workflow(function, name, max_recoveries, strict, budget)
 
 
 def workflows_in(*starts: object) -> Iterator[Workflow[Any]]:
@@ -237,7 +271,8 @@ def workflows_in(*starts: object) -> Iterator[Workflow[Any]]:
         item = left.popleft()
         # Libraries have lazy modules and proxies, which `vars` and `isinstance` would set off.
         if issubclass(type(item), Workflow):
-            yield cast("Workflow[Any]", item)
+            found = cast("Workflow[Any]", item)
+            yield found if any(found is each for each in starts) else found.declared
         elif issubclass(type(item), ModuleType) and id(item) not in seen:
             seen.add(id(item))
             left += object.__getattribute__(item, "__dict__").values()
@@ -251,6 +286,11 @@ def arrives_unchanged(workflow: Workflow[Any], args: Sequence[object], kwargs: M
     except Invalid:
         return False
     return not any(workflow.types.loss(*each) for each in workflow._with_stored(arguments))  # noqa: SLF001
+
+
+def budget_of(named: Workflow[Any] | str) -> bytes:
+    """Return the budget to send with a start. A run that is started by name gets that of its first worker."""
+    return b"" if isinstance(named, str) else named.budget_text
 
 
 def stored_call(

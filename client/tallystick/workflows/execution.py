@@ -43,6 +43,7 @@ from tallystick.runs.step_function import Unfreezing
 from tallystick.runs.stored_errors import stored_error
 from tallystick.runs.threads import watching_threads
 from tallystick.v1 import workflow_pb2
+from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
 from tallystick.workflows.control import WorkflowControl
@@ -156,7 +157,7 @@ class Execution:
         self.suspension: Final = Suspension(stored, self._code, lease, WAITING_S, self._store_suspension, on_change)
         self.suspension.over.add_done_callback(lambda _: self.gate.open())
         self.cancellation: Final = Cancellation(stored, self._scope, self._code, self.suspension)
-        self._output = Output(writer, stored, self.abandon)
+        self._output = Output(writer, stored, self.abandon, self.cancel)
         parts = self._code, self.suspension, self.cancellation
         self.waits: Final[Waits] = Waits(self.run, stored, self.store, self._people, lease, *parts)
         self._delays = Delays(stored, self._replay.notes, self.waits, self.suspension)
@@ -443,7 +444,9 @@ class Execution:
             actor=self.store.actor,
         )
         async with self.gate.write():  # A pause writes under the run's lease, which this ends.
-            await self._lease.ended_by(self.store.write(lambda stub: stub.EndRun, request))
+            ended = await self._lease.ended_by(self.store.write(lambda stub: stub.EndRun, request))
+        for warning in budget_warnings(ended.run):
+            logger.warning("%s", warning)
         self.is_end_stored, self._writer.token = True, ""
 
     async def _store_suspension(self, request: workflow_pb2.SuspendRunRequest) -> None:

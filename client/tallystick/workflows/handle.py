@@ -22,6 +22,7 @@ from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.run import recorded
 from tallystick.v1 import common_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments, without_details
+from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.execution import Execution, current_execution
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
@@ -112,7 +113,7 @@ class RunHandle(Generic[ResultT]):
         """Return all that the store knows of the run: its times, what it waits for, its usage, result and error."""
         found = await self._store.get(self._agent, self._id)
         run, info = found.run, await self._store.info(found.run, found.now_unix_ms, is_paused=found.is_paused)
-        info = replace(info, warnings=await self._store.warnings(run))
+        info = replace(info, warnings=(*await self._store.warnings(run), *budget_warnings(run)))
         info = replace(info, arguments=without_details(await self._store.load(run.arguments)))
         if info.status is RunStatus.FAILED:
             error = await self._store.error(run)
@@ -360,6 +361,7 @@ async def schedule(
     arguments: Arguments,
     cron: str,
     timezone: str,
+    budget: bytes,
 ) -> ScheduleInfo:
     """Set a schedule. A run that calls this sets it once, so it doesn't undo later changes."""
 
@@ -368,6 +370,9 @@ async def schedule(
         request = workflow_pb2.SetScheduleRequest(
             agent=ref, name=name, workflow=workflow, arguments=text, cron=cron, timezone=timezone, actor=store.actor
         )
+        if budget:
+            await store.check_run_options()
+            request.budget = budget
         request.key = store.calls.runtime.new_key()
         return (await store.write(lambda stub: stub.SetSchedule, request)).schedule.SerializeToString()
 

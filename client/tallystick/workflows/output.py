@@ -44,12 +44,20 @@ class Output:
 
     Args:
         on_lost: called if it cannot be stored. Later events would leave a gap, so the execution must end.
+        on_over_budget: called if a budget has cancelled the run, before the step that waits for its output continues.
     """
 
-    def __init__(self, writer: OutputWriter, run: workflow_pb2.RunInfo, on_lost: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        writer: OutputWriter,
+        run: workflow_pb2.RunInfo,
+        on_lost: Callable[[], None],
+        on_over_budget: Callable[[], None],
+    ) -> None:
         self._writer = writer
         self._run = run
         self._on_lost = on_lost
+        self.on_over_budget: Final = on_over_budget
         self._events: deque[tuple[Sequence[workflow_pb2.OutputEvent], DeferredBegin | None]] = deque()
         """The events of one item are stored atomically."""
         self._refusals: dict[str, Refused] = {}
@@ -231,7 +239,10 @@ class OutputWriter:
         while sent := self._unanswered[:count]:
             request = workflow_pb2.AddOutputRequest(batches=[batch for _, batch in sent])
             try:
-                lost = set((await self.store.write(lambda stub: stub.AddOutput, request)).refused)
+                answer = await self.store.write(lambda stub: stub.AddOutput, request)
+                lost = set(answer.refused)
+                for index in answer.over_budget:
+                    sent[index][0].on_over_budget()
             except TallystickError as error:
                 if isinstance(error, Refused) and count > 1:  # Send each alone, to find out whose batch it is.
                     count = 1

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 Duration: TypeAlias = timedelta | float
 """A `timedelta`, or seconds."""
 
-IfBusy: TypeAlias = Literal["queue", "reject", "interrupt"]
+IfBusy: TypeAlias = Literal["queue", "reject", "interrupt", "replace"]
 
 LONGEST_S: Final = 100 * 365 * 86400
 """Maximum length of a sleep, a delay or a timeout in a workflow."""
@@ -64,6 +64,7 @@ _IF_BUSY: Final = {
     "queue": workflow_pb2.IF_BUSY_UNSPECIFIED,
     "reject": workflow_pb2.IF_BUSY_REJECT,
     "interrupt": workflow_pb2.IF_BUSY_INTERRUPT,
+    "replace": workflow_pb2.IF_BUSY_REPLACE,
 }
 _FOR_RUN: Final = (workflow_pb2.StartRunRequest, workflow_pb2.SendMessageRequest, workflow_pb2.SetScheduleRequest)
 _HELD: Final = "held"
@@ -86,6 +87,7 @@ class WorkflowStore:
         self.actor: Final = actor
         payloads = Payloads(calls, namespace=namespace, actor=actor, consistency=Consistency.LINEARIZABLE)
         self.values: Final = LargeResults(payloads, calls.guard if has_secrets else None)
+        self._has_run_options = False
 
     @property
     def questions(self) -> Questions:
@@ -141,6 +143,19 @@ class WorkflowStore:
             ) as news:
                 async for response in news:
                     yield response
+
+    async def check_run_options(self) -> None:
+        """Raise `Unavailable` (`BEHIND`) unless all nodes know the newer options. An older one would drop a budget."""
+        if not self._has_run_options:
+            request = workflow_pb2.CheckRunOptionsRequest(namespace=self.namespace)
+            with needs_upgraded_nodes('a budget or if_busy="replace"'):
+                await self.calls.read(
+                    lambda node: node.workflows.CheckRunOptions,
+                    request,
+                    consistency=Consistency.LINEARIZABLE,
+                    timeout_s=None,
+                )
+            self._has_run_options = True
 
     async def get(self, agent: str, run_id: str, *, is_brief: bool = False) -> workflow_pb2.RunResponse:
         request = workflow_pb2.RunRequest(agent=self.ref(agent), id=run_id, is_brief=is_brief)
@@ -204,6 +219,8 @@ class WorkflowStore:
     async def start_with_texts(
         self, request: workflow_pb2.StartRunRequest, text: bytes, detailed: bytes
     ) -> workflow_pb2.RunResponse:
+        if request.budget or request.if_busy == workflow_pb2.IF_BUSY_REPLACE:
+            await self.check_run_options()
         what = f"the JSON of the arguments of workflow {request.workflow}"
         request.arguments, request.actor = await self.values.store_text(text, None, what), self.actor
         if detailed:
@@ -433,10 +450,13 @@ def start_request(
     at: datetime | Duration | None,
     timeout: Duration | None,
     if_busy: IfBusy,
+    budget: bytes = b"",
 ) -> workflow_pb2.StartRunRequest:
     """Check the options of `Agent.start`, and return its request without the arguments."""
     if if_busy not in _IF_BUSY:
-        raise Invalid(f"if_busy is 'queue', 'reject' or 'interrupt', not {if_busy!r}", metadata={"field": "if_busy"})
+        raise Invalid(
+            f"if_busy is 'queue', 'reject', 'interrupt' or 'replace', not {if_busy!r}", metadata={"field": "if_busy"}
+        )
     run_id = key_text(run_id)
     if run_id == "" or not isinstance(run_id, str | None):
         raise Invalid("the id of a run is a number, a UUID or a text that is not empty", metadata={"field": "id"})
@@ -451,6 +471,7 @@ def start_request(
         delay_ms=0 if at is None or isinstance(at, datetime) else milliseconds("at", at),
         timeout_ms=0 if timeout is None else max(1, milliseconds("timeout", timeout)),
         if_busy=_IF_BUSY[if_busy],
+        budget=budget,
     )
 
 

@@ -29,7 +29,7 @@ class Suspended(BaseException):
 
 
 class RunCancelled(Exception):
-    """Raised by `RunHandle.result` for a run that was cancelled, was interrupted, or took longer than its `timeout`."""
+    """Raised by `RunHandle.result` for a run that was cancelled, also by a later run, its `timeout` or a budget."""
 
 
 class WorkersLost(Exception):
@@ -79,7 +79,8 @@ class RunInfo:
         arguments: `{"args": [...], "kwargs": {...}}`. `Client.runs` leaves out the arguments, result and error.
         result: the result of a run that is done.
         error: the class and message of the error of a run that has failed.
-        warnings: say where a replay has repeated an effect or skipped a cleanup. `Client.runs` leaves them out.
+        warnings: say where a replay has repeated an effect or skipped a cleanup, and which figures of its budget
+            the run has never reported. `Client.runs` leaves them out.
     """
 
     agent: str
@@ -217,7 +218,7 @@ def steps_name(token: str) -> str:
 
 def why_cancelled(run: workflow_pb2.RunInfo) -> str:
     """Return why a run is to be cancelled, or ""."""
-    return _CANCELS.get(run.cancel, "")
+    return run.cancel_detail or _CANCELS.get(run.cancel, "")
 
 
 def is_unserved(run: workflow_pb2.RunInfo, now_unix_ms: int) -> bool:

@@ -89,6 +89,8 @@ class Worker:
         self._store, self._calls = store, store.calls
         self._open_log = open_log
         self._workflows = {each.name: each for each in workflows}
+        budgets = [each.budget_text for each in self._workflows.values()]
+        self._budgets = budgets if any(budgets) else []
         self._concurrency, self._ttl_s, self._grace_s, self._blocking = concurrency, ttl_s, grace_s, blocking
         holder = holder_name(store.actor or "worker", self._calls.runtime)
         self._work = workflow_pb2.Work(
@@ -117,6 +119,7 @@ class Worker:
             raise RuntimeError("a worker can be used only once")
         assumptions.hold()  # If they don't, the log says so now.
         try:
+            await self._check_budgets()
             await self._store.write(lambda stub: stub.ClaimRuns, self._claim_request(0))  # A mistake shows here.
         except TallystickError as error:
             if isinstance(error, Refused) or needs_upgrade(error) or self._calls.closed:
@@ -261,6 +264,7 @@ class Worker:
                 await asyncio.sleep(_HEAD_START_S)  # Otherwise it could win every race for a run that it can't execute.
 
     async def _claim(self, limit: int, writer: OutputWriter) -> None:
+        await self._check_budgets()
         self._has_work, sent_s = False, self._calls.runtime.clock()
         # A claim without an answer is sent again, or its runs would wait for their leases and count a recovery.
         is_repeated, request = self._unanswered is not None, self._unanswered or self._claim_request(limit)
@@ -279,10 +283,15 @@ class Worker:
         for run in claimed:
             self._begin(run, sent_s, writer)
 
+    async def _check_budgets(self) -> None:
+        if self._budgets:
+            await self._store.check_run_options()
+
     def _claim_request(self, limit: int) -> workflow_pb2.ClaimRunsRequest:
         return workflow_pb2.ClaimRunsRequest(
             work=self._work,
             max_recoveries=[each.max_recoveries for each in self._workflows.values()],
+            budgets=self._budgets,
             claim=self._calls.runtime.new_key(),
             ttl_ms=round(self._ttl_s * 1000),
             limit=limit,
@@ -413,7 +422,7 @@ async def run_here(
     blocking: Blocking | None,
 ) -> object:
     """Start or continue a run, and execute it in this process until it has ended. See `Agent.run`."""
-    agent = request.agent.agent
+    agent, request.budget = request.agent.agent, workflow.budget_text
     worker = Worker(
         store,
         open_log,

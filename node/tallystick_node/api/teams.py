@@ -6,7 +6,8 @@ import asyncio
 from dataclasses import replace
 from typing import Final
 
-from tallystick.errors import Invalid, NotFound
+from tallystick._model.names import QUESTIONS
+from tallystick.errors import Invalid, NotFound, Unavailable
 from tallystick.v1 import common_pb2, context_pb2, team_pb2, team_pb2_grpc
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context, read_options
@@ -35,6 +36,7 @@ from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.storage.state.queries import AtSeq, StateQueries
 from tallystick_node.versions import Since
 
+_IDLE_PAGE: Final = 200
 _ORDERED_BY_NAME: Final = 2
 """The peer version, and the `Transact.version`, from which on the parts are applied in the order of their names."""
 
@@ -86,7 +88,44 @@ class TeamServicer(calls.StoreServicer, team_pb2_grpc.TeamServiceServicer):
         command = DeleteAgents(
             0, request.namespace, (), (request.prefix,), actor=actor, is_batch=True, after=request.after
         )
-        without_parts = team_pb2.TransactRequest(idempotency_key=request.idempotency_key)
+        return await self._delete_batch(command, request.idempotency_key, context)
+
+    @calls.unary
+    async def FindIdleAgents(
+        self, request: team_pb2.FindIdleAgentsRequest, context: Context
+    ) -> team_pb2.FindIdleAgentsResponse:
+        check_name("namespace", request.namespace)
+        await self._log.wait_version(Since.IDLE_AGENTS, "deleting idle agents", calls.timeout_s(context))
+        await self._log.confirm_time(calls.timeout_s(context))
+        if not self._log.knows_time:
+            raise Unavailable("the clocks of the nodes disagree, so the ages of agents are unknown; correct the clocks")
+        before = request.before_unix_ms or max(1, self._log.unix_ms() - request.idle_ms)
+        found = self._log.read_or_stop(
+            lambda: self._reads.idle_agents(request.namespace, request.prefix, request.after, before, _IDLE_PAGE)
+        )
+        next_after = max(found) if len(found) == _IDLE_PAGE else ""
+        return team_pb2.FindIdleAgentsResponse(
+            header=self._headers.make(), agents=found, before_unix_ms=before, next_after=next_after
+        )
+
+    @calls.unary
+    async def DeleteIdleAgents(
+        self, request: team_pb2.DeleteIdleAgentsRequest, context: Context
+    ) -> team_pb2.DeleteTeamResponse:
+        if any(name.startswith(QUESTIONS) or not name.startswith(request.prefix) for name in request.agents):
+            raise Invalid("each agent must have the prefix, and none may hold a question", metadata={"field": "agents"})
+        command = DeleteAgents(
+            0,
+            request.namespace,
+            tuple(NamedDeletion(name, missing_ok=True) for name in request.agents),
+            actor=calls.actor(context, request.actor),
+            is_batch=True,
+            idle_before_unix_ms=max(1, request.before_unix_ms),
+        )
+        return await self._delete_batch(command, request.idempotency_key, context)
+
+    async def _delete_batch(self, command: DeleteAgents, key: str, context: Context) -> team_pb2.DeleteTeamResponse:
+        without_parts = team_pb2.TransactRequest(idempotency_key=key)
         done = await self._delete_agents(command, without_parts, calls.timeout_s(context))
         return team_pb2.DeleteTeamResponse(
             header=self._headers.make(),

@@ -23,7 +23,7 @@ from tallystick_node.api.headers import Headers
 from tallystick_node.consensus.limits import CLOCKS_AGREE_S
 from tallystick_node.core import checks, limits
 from tallystick_node.core.types import Target
-from tallystick_node.core.workflows import inbox, lineage, output, records, runs, schedules
+from tallystick_node.core.workflows import budgets, inbox, lineage, output, records, runs, schedules
 from tallystick_node.core.workflows.records import RunRecord, RunStatus, Schedule, Text, WaitKind, Work
 from tallystick_node.core.workflows.runs import RunsResult
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
@@ -81,6 +81,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         if request.HasField("parent"):
             await self._log.catch_up(calls.timeout_s(context))
             parent = self._find(Target(target.namespace, request.parent.agent), request.parent.id).number
+        if request.budget or request.if_busy == pb.IF_BUSY_REPLACE:
+            await self._check_run_options(context)
         is_delayed = request.at_unix_ms or request.delay_ms
         if request.timeout_ms and not is_delayed:  # A delayed claim counts the time limit from this command.
             await self._log.confirm_time(calls.timeout_s(context))
@@ -104,6 +106,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             fingerprint=runs.fingerprint_of(request.workflow, request.arguments) if has_details else b"",
             has_marks=self._is_upgraded,
             reserves=request.reserves and self._is_upgraded,
+            budget=request.budget,
             for_run=self._for_run(request.for_run),
         )
         response = await self._submit(command, context)
@@ -195,6 +198,16 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         done = await self._log.submit(runs.ResumeRuns(self._log.unix_ms()), calls.timeout_s(context), RunsResult)
         return pb.ResumeRunsResponse(header=self._headers.make(), was_paused=not done.replayed)
 
+    @calls.unary
+    async def CheckRunOptions(
+        self, _request: pb.CheckRunOptionsRequest, context: Context
+    ) -> pb.CheckRunOptionsResponse:
+        await self._check_run_options(context)
+        return pb.CheckRunOptionsResponse(header=self._headers.make())
+
+    async def _check_run_options(self, context: Context) -> None:
+        await self._log.wait_version(Since.BUDGETS, 'a budget or if_busy="replace"', calls.timeout_s(context))
+
     # Messages and schedules
 
     @calls.unary
@@ -228,6 +241,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             calls.actor(context, request.actor),
             request.key,
             self._for_run(request.for_run),
+            budget=request.budget,
         )
         return await self._submit_schedule(command, context)
 
@@ -321,6 +335,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                 max_delay_ms=_CLAIM_DELAY_MS if self._log.version >= Since.CONFIRMED_TIME else 0,
                 run=work.run if self._is_upgraded else 0,
                 isolates=self._is_upgraded,
+                budgets=tuple(request.budgets),
+                begun_first=self._log.version >= Since.QUEUE_ORDER,
             )
 
         claim().check()
@@ -366,7 +382,14 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         for error in refused.values():
             if not isinstance(error, StaleOwner):
                 raise error
-        return pb.AddOutputResponse(header=self._headers.make(), refused=refused)
+        over_budget = [
+            at for at, each in enumerate(request.batches) if at not in refused and self._is_over_budget(each)
+        ]
+        return pb.AddOutputResponse(header=self._headers.make(), refused=refused, over_budget=over_budget)
+
+    def _is_over_budget(self, batch: pb.OutputBatch) -> bool:
+        run = self._read(lambda: self._rows.run_numbered(batch.number)) if self._rows.may_have_budgets else None
+        return run is not None and run.cancel is records.Cancel.BUDGET
 
     @calls.streaming
     async def WatchInbox(self, request: pb.WatchInboxRequest, context: Context) -> AsyncIterator[pb.WatchInboxResponse]:
@@ -551,6 +574,12 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     def _add_related(self, info: pb.RunInfo, run: RunRecord, texts: Sequence[Text]) -> None:
         rows = self._rows
         info.usage = lineage.usage_of(rows, run)
+        info.unreported.extend(budgets.unreported(rows, run))
+        if run.cancel is records.Cancel.BUDGET:  # Older clients know neither of these two reasons.
+            info.cancel = pb.RUN_CANCEL_REQUESTED
+            info.cancel_detail = budgets.why_stopped(rows, run) or "an ancestor's budget ran out"
+        elif run.cancel is records.Cancel.REPLACED:
+            info.cancel, info.cancel_detail = pb.RUN_CANCEL_INTERRUPTED, "a later run replaced it"
         for which in texts:
             setattr(info, which.name.lower(), rows.text(run.number, which))
         if (parent := rows.run_numbered(run.parent)) is not None:

@@ -18,6 +18,7 @@ from tallystick._model.names import QUESTIONS
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, leases, limits, transactions
 from tallystick_node.core.idempotency import Receipt, add_receipt, find_receipt, receipt_name
+from tallystick_node.core.idle_agents import why_kept
 from tallystick_node.core.logs import DeleteAgent, remove_agent
 from tallystick_node.core.transactions import FirstAttempt, Transact, TransactionResult
 from tallystick_node.core.types import MAIN, Applied, Idempotency, Target
@@ -44,6 +45,7 @@ class DeleteAgents:
         transaction: has no idempotency key, and possibly no mutations.
         is_batch: delete the first agents of the only prefix, instead of refusing too many.
         after: with `is_batch`, only agents whose names sort after this one.
+        idle_before_unix_ms: unless it is 0, skip the named agents that have not been idle since before this time.
         for_run: as in `Append`.
     """
 
@@ -57,6 +59,7 @@ class DeleteAgents:
     is_batch: bool = False
     after: str = ""
     for_run: str = ""
+    idle_before_unix_ms: int = 0
 
     def check(self) -> None:
         checks.check_actor(self.actor)
@@ -88,6 +91,14 @@ class AgentDeletionTables(Protocol):
         """
         ...
 
+    def last_used_unix_ms(self, target: Target) -> int:
+        """Return when a branch of an agent or one of its leases last changed."""
+        ...
+
+    def is_pinned(self, target: Target) -> bool:
+        """Return whether a branch of an agent has a pinned checkpoint, or is in a team checkpoint."""
+        ...
+
     def deleted(self, after_position: int, upto: int) -> Sequence[str]:
         """Return the agents that were deleted after a position, up to another, in that order."""
         ...
@@ -104,6 +115,9 @@ def delete_agents(tables: Tables, command: DeleteAgents) -> Applied:
     if known is not None:
         return Applied(_replay(tables, command, known))
     checks.find_writer(tables, command.namespace, command.for_run)
+    if since := command.idle_before_unix_ms:
+        idle = [each for each in command.agents if not why_kept(tables, Target(command.namespace, each.agent), since)]
+        command = replace(command, agents=tuple(idle))
     logs, more = _select(tables, command)
     _check(tables, command, logs)
     done = TransactionResult(before, ())

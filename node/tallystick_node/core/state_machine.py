@@ -122,7 +122,11 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(logs.Checkpoint, logs.take_checkpoint, expected_hash=Since.EXPECTED_HASHES),
         _command(logs.DeleteAgent, logs.delete_agent),
         _command(
-            agent_deletions.DeleteAgents, agent_deletions.delete_agents, Since.REMOVALS, for_run=Since.RUN_LIFECYCLE
+            agent_deletions.DeleteAgents,
+            agent_deletions.delete_agents,
+            Since.REMOVALS,
+            idle_before_unix_ms=Since.IDLE_AGENTS,
+            for_run=Since.RUN_LIFECYCLE,
         ),
         _command(checkpoint_deletions.DeleteCheckpoints, checkpoint_deletions.delete_checkpoints, Since.REMOVALS),
         _command(copies.CopyAgent, copies.copy_agent, Since.COPIES),
@@ -172,6 +176,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
             fingerprint=Since.ARGUMENT_DETAILS,
             has_marks=Since.RUN_LIFECYCLE,
             reserves=Since.RUN_LIFECYCLE,
+            budget=Since.BUDGETS,
             for_run=Since.RUN_LIFECYCLE,
         ),
         _command(
@@ -181,6 +186,8 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
             max_delay_ms=Since.CONFIRMED_TIME,
             run=Since.RUN_LIFECYCLE,
             isolates=Since.RUN_LIFECYCLE,
+            budgets=Since.BUDGETS,
+            begun_first=Since.QUEUE_ORDER,
         ),
         _command(
             runs.SuspendRun,
@@ -204,7 +211,13 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         ),
         _command(inbox.SendMessage, inbox.send, Since.WORKFLOWS, for_run=Since.RUN_LIFECYCLE),
         _command(inbox.TakeMessage, inbox.take, Since.WORKFLOWS),
-        _command(schedules.SetSchedule, schedules.set_schedule, Since.WORKFLOWS, for_run=Since.RUN_LIFECYCLE),
+        _command(
+            schedules.SetSchedule,
+            schedules.set_schedule,
+            Since.WORKFLOWS,
+            for_run=Since.RUN_LIFECYCLE,
+            budget=Since.BUDGETS,
+        ),
         _command(schedules.DeleteSchedule, schedules.delete, Since.WORKFLOWS),
         _command(schedules.FireSchedule, schedules.fire, Since.WORKFLOWS),
     ]

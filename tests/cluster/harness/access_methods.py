@@ -169,7 +169,7 @@ CASES: list[Case] = [
     ),
     *_cases("GetTeamCheckpoint ListTeamCheckpoints ReadTeam ListPayloads VerifyContexts", IN, whole("read")),
     *_cases("DeleteTeamCheckpoint", IN, whole("delete")),
-    *_cases("DeleteTeam", TEAM, prefixed("delete", "team/")),
+    *_cases("DeleteTeam FindIdleAgents DeleteIdleAgents", TEAM, prefixed("delete", "team/")),
     *_cases("DeleteTeam", {**IN, "all_agents": True}, prefixed("delete", ""), variant="all"),
     # Transactions
     *_cases(
@@ -245,7 +245,7 @@ CASES: list[Case] = [
     ),
     # Namespaces
     *_cases("GetSchema ListSchemas CheckSchema GetRetention DescribePayload GetPayload", IN, anything("read")),
-    *_cases("FindMissing PutChunks PutPayload AllocateWriters", IN, anything("write")),
+    *_cases("FindMissing PutChunks PutPayload AllocateWriters CheckRunOptions", IN, anything("write")),
     *_cases("SetRetention PlanRetention RunRetention RegisterSchema", IN, whole("manage")),
     # The cluster
     *_cases("Status", {}, Want("status", {})),

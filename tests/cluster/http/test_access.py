@@ -42,6 +42,12 @@ async def open_question(client, text):
         await client.agent("a").ask(text, id="q", timeout_s=0)
 
 
+async def test_a_start_that_replaces_runs_needs_the_right_to_cancel_them(http, rules):
+    rules.append(lambda request, need: need.action == "start" or (need.action, need.run_workflow) == ("cancel", "w"))
+    for name, status in (("w", 202), ("other", 403)):
+        assert (await http.post("agents/a/runs", json={"workflow": name, "if_busy": "replace"})).status_code == status
+
+
 async def test_a_need_has_the_facts_of_its_request(http, client, rules):
     asked = []
     rules.append(lambda request, need: asked.append(need))

@@ -127,6 +127,7 @@ async def test_what_the_policy_does_not_name_is_refused(http, client):
         {"at": "2040-01-01T00:00:00Z"},
         {"timeout_s": 0},
         {"if_busy": "interrupt"},
+        {"if_busy": "replace"},
     ):
         assert refusal(await say(http, "2", **members))[0] == 403
     for path in ("log", "checkpoints", "messages", "runs/1/cancel"):
@@ -155,6 +156,13 @@ async def test_she_stops_only_the_runs_that_she_may_cancel(http, client, monkeyp
         assert (await http.post(f"{CHAT}/runs/{path}")).status_code == status
     assert {run.id async for run in client.runs(status="queued")} == {"tomorrow", "late"}
     assert (await http.post(f"{CHAT}/messages", json={"message": 1})).status_code == 204
+
+
+@pytest.mark.parametrize("options", [{"cancel": [turn], "max_open_runs": 1}])
+async def test_a_run_that_she_replaces_makes_room_for_the_new_one(http, client):
+    await say(http, "1")
+    assert (await say(http, "2", if_busy="replace")).status_code == 202
+    assert await statuses(client) == {"1": "cancelled", "2": "queued"}
 
 
 @pytest.mark.parametrize("options", [{"max_open_runs": 3}])

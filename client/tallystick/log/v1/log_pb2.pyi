@@ -1819,6 +1819,7 @@ class DeleteAgents(_message.Message):
     IS_BATCH_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
+    IDLE_BEFORE_UNIX_MS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     actor: _builtins.str
     is_batch: _builtins.bool
@@ -1827,6 +1828,8 @@ class DeleteAgents(_message.Message):
     """with `is_batch`: only agents whose names sort after this one"""
     for_run: _builtins.str
     """as in Append"""
+    idle_before_unix_ms: _builtins.int
+    """skip the named agents that are not idle since then. Needs version 8"""
     @_builtins.property
     def agents(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedAgent]: ...
     @_builtins.property
@@ -1851,10 +1854,11 @@ class DeleteAgents(_message.Message):
         is_batch: _builtins.bool = ...,
         after: _builtins.str = ...,
         for_run: _builtins.str = ...,
+        idle_before_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "after", b"after", "agents", b"agents", "for_run", b"for_run", "idempotency", b"idempotency", "is_batch", b"is_batch", "namespace", b"namespace", "prefixes", b"prefixes", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "after", b"after", "agents", b"agents", "for_run", b"for_run", "idempotency", b"idempotency", "idle_before_unix_ms", b"idle_before_unix_ms", "is_batch", b"is_batch", "namespace", b"namespace", "prefixes", b"prefixes", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2070,6 +2074,7 @@ class StartRun(_message.Message):
     HAS_MARKS_FIELD_NUMBER: _builtins.int
     RESERVES_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
+    BUDGET_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -2084,6 +2089,7 @@ class StartRun(_message.Message):
     has_marks: _builtins.bool
     reserves: _builtins.bool
     for_run: _builtins.str
+    budget: _builtins.bytes
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2104,10 +2110,11 @@ class StartRun(_message.Message):
         has_marks: _builtins.bool = ...,
         reserves: _builtins.bool = ...,
         for_run: _builtins.str = ...,
+        budget: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "fingerprint", b"fingerprint", "for_run", b"for_run", "has_marks", b"has_marks", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "reserves", b"reserves", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "budget", b"budget", "continues", b"continues", "fingerprint", b"fingerprint", "for_run", b"for_run", "has_marks", b"has_marks", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "reserves", b"reserves", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2132,6 +2139,8 @@ class ClaimRuns(_message.Message):
     MAX_DELAY_MS_FIELD_NUMBER: _builtins.int
     RUN_FIELD_NUMBER: _builtins.int
     ISOLATES_FIELD_NUMBER: _builtins.int
+    BUDGETS_FIELD_NUMBER: _builtins.int
+    BEGUN_FIRST_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     agent: _builtins.str
@@ -2145,10 +2154,13 @@ class ClaimRuns(_message.Message):
     max_delay_ms: _builtins.int
     run: _builtins.int
     isolates: _builtins.bool
+    begun_first: _builtins.bool
     @_builtins.property
     def workflows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def max_recoveries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def budgets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
         *,
@@ -2167,10 +2179,12 @@ class ClaimRuns(_message.Message):
         max_delay_ms: _builtins.int = ...,
         run: _builtins.int = ...,
         isolates: _builtins.bool = ...,
+        budgets: _abc.Iterable[_builtins.bytes] | None = ...,
+        begun_first: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "is_repeated", b"is_repeated", "isolates", b"isolates", "limit", b"limit", "max_delay_ms", b"max_delay_ms", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "run", b"run", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "begun_first", b"begun_first", "budgets", b"budgets", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "is_repeated", b"is_repeated", "isolates", b"isolates", "limit", b"limit", "max_delay_ms", b"max_delay_ms", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "run", b"run", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2540,6 +2554,7 @@ class SetSchedule(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
+    BUDGET_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -2549,6 +2564,7 @@ class SetSchedule(_message.Message):
     actor: _builtins.str
     key: _builtins.str
     for_run: _builtins.str
+    budget: _builtins.bytes
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2564,10 +2580,11 @@ class SetSchedule(_message.Message):
         actor: _builtins.str = ...,
         key: _builtins.str = ...,
         for_run: _builtins.str = ...,
+        budget: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "cron", b"cron", "due_unix_ms", b"due_unix_ms", "for_run", b"for_run", "key", b"key", "name", b"name", "target", b"target", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "budget", b"budget", "cron", b"cron", "due_unix_ms", b"due_unix_ms", "for_run", b"for_run", "key", b"key", "name", b"name", "target", b"target", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,17 +9,36 @@ import click
 
 from tallystick._util.printable import one_line, printable
 from tallystick_node.cli.confirm import YES, confirm
-from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
+from tallystick_node.cli.connection import AGENT, Connection, branch_option, complete_agent, connection_options
 from tallystick_node.cli.output import pluralize, size, write_json
+from tallystick_node.cli.units import read_duration
 
 
 @click.command()
-@AGENT
+@click.argument("name", metavar="[AGENT]", required=False, shell_complete=complete_agent)
+@click.option("--prefix", default="", help="Delete the idle agents with this name prefix, instead of one agent.")
+@click.option("--idle", "idle_s", metavar="DURATION", callback=read_duration, help="Time without a write, such as 90d.")
+@click.option("--skip", metavar="PREFIX", multiple=True, help="Keep the agents with this prefix. Can be repeated.")
+@click.option("--dry-run", is_flag=True, help="List the idle agents, and delete nothing.")
 @YES
 @connection_options
-def delete(connection: Connection, name: str, yes: bool) -> None:
-    """Delete an agent with all its data."""
-    asyncio.run(_delete_agent(connection, name, yes=yes))
+def delete(
+    connection: Connection, name: str | None, prefix: str, idle_s: int, skip: tuple[str, ...], dry_run: bool, yes: bool
+) -> None:
+    """Delete an agent, or all idle agents with a prefix.
+
+    All their data goes with them, also what `once_per` remembers. An agent with a lease, a kept run, a schedule, an
+    unread message, an open question or a pin is not idle. The agents of claims and integrations stay too, but if you
+    gave an integration a prefix of your own, pass that as --skip.
+    """
+    if name is None and prefix and idle_s:
+        from tallystick_node.cli.agent.idle import delete_idle
+
+        asyncio.run(delete_idle(connection, prefix, idle_s, skip, dry_run=dry_run, yes=yes))
+    elif name is None or prefix or idle_s or skip or dry_run:
+        raise click.UsageError("give either an AGENT, or --prefix and --idle, to which --skip and --dry-run belong")
+    else:
+        asyncio.run(_delete_agent(connection, name, yes=yes))
 
 
 async def _delete_agent(connection: Connection, name: str, *, yes: bool) -> None:

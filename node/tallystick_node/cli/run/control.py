@@ -65,8 +65,9 @@ def _read_keywords(ctx: click.Context, param: click.Parameter, texts: Sequence[s
     help="Cancel the run if it takes longer than this, such as 1h, from when a worker first takes it.",
 )  # fmt: skip
 @click.option(
-    "--if-busy", type=click.Choice(["queue", "reject", "interrupt"]), default="queue", show_default=True,
-    help="What happens if the agent has a run that is due or has begun.",
+    "--if-busy", type=click.Choice(["queue", "reject", "interrupt", "replace"]), default="queue", show_default=True,
+    help="What happens if the agent has a run that is due or has begun. With replace, the new run takes the place "
+    "of the agent's runs of this workflow that haven't begun.",
 )  # fmt: skip
 @click.option("--wait", is_flag=True, help="Wait until the run has ended, and print its result.")
 @connection_options

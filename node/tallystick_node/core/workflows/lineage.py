@@ -7,7 +7,7 @@ next descendant with a greater token. Tokens are random, so a write and a read e
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 
 import orjson
 
@@ -25,11 +25,14 @@ def add_child(rows: WorkflowTables, parent: RunRecord, child: RunRecord) -> None
     if above[middle] and not rows.mark(parent.number, Mark.COUNTS_FOR):  # This is its first child.
         unended = {run.number for run in above if run.status not in (RunStatus.DONE, RunStatus.CANCELLED)}
         ended = [run for run in above[middle] if run.token < parent.token and not unended & {run.number, run.parent}]
+        limited = {run.number for run in above[middle] if (budget := rows.budget(run.number)) and budget.is_tightest}
+        ended = [run for run in ended if run.number not in limited]
         counted = {name: -amount for name, amount in orjson.loads(parent.usage).items()}
         for run in ended:
             rows.save_run(run._replace(usage=summed(run.usage, counted)))
             _extend(rows, run, Mark.COUNTED_BY, [parent.number])
-        above[middle] = [run for run in above[middle] if run not in ended][-limits.USAGE_OPEN_ANCESTORS :]
+        staying = [run for run in above[middle] if run not in ended]
+        above[middle] = sorted(staying, key=lambda run: run.number in limited)[-limits.USAGE_OPEN_ANCESTORS :]
         rows.save_mark(parent, Mark.COUNTS_FOR, [run.number for run in ended] or [0])
         rows.save_mark(parent, Mark.ANCESTORS, [run.number for run in above])
     rows.save_mark(child, Mark.ANCESTORS, [run.number for run in (parent, *above)])
@@ -69,12 +72,12 @@ def hand_back_usage(rows: WorkflowTables, numbers: Sequence[int]) -> None:
                 _extend(rows, below, Mark.COUNTS_FOR, [above.number])
 
 
-def summed(usage: bytes, figures: Mapping[str, float]) -> bytes:
-    """Add figures to the JSON text of a run's sums."""
+def summed(usage: bytes, figures: Mapping[str, float], budgeted: Container[str] = ()) -> bytes:
+    """Add figures to the JSON text of a run's sums. Those of its budget count even if it has too many others."""
     sums = orjson.loads(usage)
     for name, amount in figures.items():
         total = sums.get(name, 0) + amount
-        if (name in sums or len(sums) < limits.USAGE_NAMES) and math.isfinite(total):
+        if (name in sums or name in budgeted or len(sums) < limits.USAGE_NAMES) and math.isfinite(total):
             sums[name] = total if abs(total) < limits.RUN_NUMBER_MAX else float(total)
     return orjson.dumps(sums)
 

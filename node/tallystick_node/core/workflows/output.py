@@ -7,17 +7,18 @@ from typing import TYPE_CHECKING
 
 import orjson
 
-from tallystick.errors import Compacted, Invalid
+from tallystick.errors import Compacted
 from tallystick_node.core import checks, limits
 from tallystick_node.core.types import Applied, Target
+from tallystick_node.core.workflows import budgets
 from tallystick_node.core.workflows.lineage import ancestors, summed
 from tallystick_node.core.workflows.records import (
     Mark,
     OutputEvent,
     OutputKind,
     RunRecord,
-    WorkflowTables,
     check_agent,
+    check_figures,
     check_label,
     check_numbers,
     check_value,
@@ -26,7 +27,7 @@ from tallystick_node.core.workflows.references import keep_payloads_of_output
 from tallystick_node.core.workflows.runs import RunsResult, running_run
 
 if TYPE_CHECKING:
-    from tallystick_node.core.state_machine import Tables
+    from tallystick_node.core.state_machine import Event, Tables
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +54,7 @@ class AddOutput:
         for event in self.events:
             check_label("step", event.step)
             if event.kind is OutputKind.USAGE:
-                _check_usage(event.value)
+                check_figures("usage", event.value)
             elif event.value or event.kind is OutputKind.VALUE:
                 check_value("output", event.value)
 
@@ -86,27 +87,23 @@ def add(tables: Tables, command: AddOutput) -> Applied:
             keep_payloads_of_output(tables, run, command.time_unix_ms, event.value)
     run = run._replace(outputs=seq, output_bytes=size_bytes, batch=command.batch)
     rows.save_run(run)
-    if used:
-        _add_usage(rows, run, used)
-    return Applied(RunsResult())
+    return Applied(RunsResult(), tuple(_add_usage(tables, run, used, command.time_unix_ms)) if used else ())
 
 
-def _add_usage(rows: WorkflowTables, first: RunRecord, used: list[bytes]) -> None:
-    """Add figures to the sums of a run and of the runs above it."""
-    names, figures = set(orjson.loads(first.usage)), dict[str, float]()
+def _add_usage(tables: Tables, first: RunRecord, used: list[bytes], now: int) -> list[Event]:
+    """Add figures to the sums of a run and of the runs above it, and enforce their budgets."""
+    rows, figures = tables.workflows, dict[str, float]()
+    budget_of = {run.number: budget for run, budget in budgets.covering(rows, first)}
+    names = set(orjson.loads(first.usage)).union(*(budget.amounts for budget in budget_of.values()))
     for text in used:
         for name, amount in orjson.loads(text).items():
             if name in names or len(names) < limits.USAGE_NAMES:
                 names.add(name)
                 figures[name] = figures.get(name, 0) + amount
+    limited = []
     for run in (first, *ancestors(rows, first)):
-        rows.save_run(run._replace(usage=summed(run.usage, figures)))
-
-
-def _check_usage(text: bytes) -> None:
-    check_value("usage", text)
-    figures = orjson.loads(text)
-    if not isinstance(figures, dict) or any(type(amount) not in (int, float) for amount in figures.values()):
-        raise Invalid("usage must be an object of numbers", metadata={"field": "usage"})
-    for name in figures:
-        check_label("usage", name)
+        budget = budget_of.get(run.number)
+        rows.save_run(added := run._replace(usage=summed(run.usage, figures, budget.amounts if budget else ())))
+        if budget:
+            limited.append((added, budget))
+    return [event for run, budget in limited for event in budgets.enforce(tables, run, budget, now)]

@@ -6,6 +6,8 @@ import enum
 from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol
 
+import orjson
+
 from tallystick._model.names import PAUSES, QUESTIONS
 from tallystick.errors import Invalid, Reason
 from tallystick_node.core import checks, limits
@@ -34,12 +36,14 @@ class RunStatus(enum.IntEnum):
 
 
 class Cancel(enum.IntEnum):
-    """Why a run is to be cancelled. The numbers are part of the stored format and of the wire format."""
+    """Why a run is to be cancelled. The numbers are part of the stored format, and up to 3 of the wire format."""
 
     NONE = 0
     REQUESTED = 1
     TIMEOUT = 2
     INTERRUPTED = 3
+    BUDGET = 4
+    REPLACED = 5
 
 
 class RunRecord(NamedTuple):
@@ -111,6 +115,27 @@ class RunRecord(NamedTuple):
     @property
     def target(self) -> Target:
         return Target(self.namespace, self.agent)
+
+
+class Budget(NamedTuple):
+    """The budget of the run or schedule with a number.
+
+    Attributes:
+        text: a JSON object with an amount for each figure.
+        is_tightest: it can run out before those of the run's ancestors, so the run has to count all usage below it.
+        spent: the figure that has run out, or "".
+        upto: the highest number of a run at that moment. Later descendants belong to the cleanup.
+    """
+
+    number: int
+    text: bytes
+    is_tightest: bool = False
+    spent: str = ""
+    upto: int = 0
+
+    @property
+    def amounts(self) -> dict[str, float]:
+        return dict(orjson.loads(self.text))
 
 
 class Text(enum.IntEnum):
@@ -328,6 +353,8 @@ class WorkflowTables(Protocol):
         """Return the running run of an agent if it has been recovered since it last completed a step."""
         ...
 
+    def has_runs(self, target: Target) -> bool: ...
+
     def count_unended(self, target: Target) -> int: ...
 
     def last_due_unix_ms(self, target: Target) -> int:
@@ -338,10 +365,13 @@ class WorkflowTables(Protocol):
         """Return the run of an agent that has a `ready_unix_ms`."""
         ...
 
-    def ready(self, work: Work, until_unix_ms: int, limit: int, now_unix_ms: int = 0) -> Sequence[RunRecord]:
+    def ready(
+        self, work: Work, until_unix_ms: int, limit: int, now_unix_ms: int = 0, *, begun_first: bool = False
+    ) -> Sequence[RunRecord]:
         """Return the runs that can be claimed, with timers up to a time; those that are ready longest first.
 
-        `now_unix_ms` decides which reservations have run out.
+        `now_unix_ms` decides which reservations have run out. With `begun_first`, new runs get only the places that
+        are left by those that have begun.
         """
         ...
 
@@ -433,6 +463,17 @@ class WorkflowTables(Protocol):
         """Record that a row of an agent has stopped referring to payloads, so that an erasure still finds these."""
         ...
 
+    @property
+    def may_have_budgets(self) -> bool:
+        """False only if there is no budget. It saves queries, and may differ among replicas."""
+        ...
+
+    def budget(self, number: int) -> Budget | None: ...
+
+    def save_budget(self, budget: Budget) -> None: ...
+
+    def remove_budget(self, number: int) -> None: ...
+
     def text(self, number: int, which: Text) -> bytes:
         """Return a text of a run; empty if it has none."""
         ...
@@ -486,6 +527,17 @@ class WorkflowTables(Protocol):
     def save_schedule(self, schedule: Schedule) -> None: ...
 
     def remove_schedule(self, schedule: Schedule) -> None: ...
+
+
+def check_figures(field: str, text: bytes) -> dict[str, float]:
+    """Return the numbers of a JSON object by their names, or raise `Invalid`."""
+    check_value(field, text)
+    figures = orjson.loads(text)
+    if not isinstance(figures, dict) or any(type(amount) not in (int, float) for amount in figures.values()):
+        raise Invalid(f"{field} must be an object of numbers", metadata={"field": field})
+    for name in figures:
+        check_label(field, name)
+    return figures
 
 
 def check_agent(target: Target) -> None:

@@ -24,7 +24,7 @@ from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseEvent
 from tallystick_node.core.logs import DeletedEvent, MutationEvent, ensure_log
 from tallystick_node.core.steps import StepResult
 from tallystick_node.core.types import MAIN, Applied, Target
-from tallystick_node.core.workflows import lineage, suspects
+from tallystick_node.core.workflows import budgets, lineage, suspects
 from tallystick_node.core.workflows.cancels import cancel_children, cancel_runs
 from tallystick_node.core.workflows.queues import (
     end_run,
@@ -72,6 +72,7 @@ class IfBusy(enum.IntEnum):
     QUEUE = 0
     REJECT = 1
     INTERRUPT = 2
+    REPLACE = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +87,7 @@ class StartRun:
         fingerprint: identifies the run, if `arguments` has further keys that don't.
         has_marks: the run may get marks, and the token of a child follows from that of its parent.
         reserves: the caller executes the run itself, so workers leave it alone for some time whenever it is ready.
+        budget: as in `Budget.text`. If it is empty, the run gets the budget of its first claim.
     """
 
     time_unix_ms: int
@@ -104,8 +106,10 @@ class StartRun:
     has_marks: bool = False
     reserves: bool = False
     for_run: str = ""
+    budget: bytes = b""
 
     def check(self) -> None:
+        budgets.check(self.budget)
         check_agent(self.target)
         check_label("id", self.id)
         check_label("workflow", self.workflow)
@@ -123,6 +127,7 @@ class ClaimRuns:
     its answer, so the runs that it claimed would be idle until their leases end, and would count a recovery.
     `max_delay_ms`: how long this command can have been on its way. It may get a run that became ready meanwhile, whose
     time limit then counts from that moment. `run` is as in `Work`. `isolates`: the rules of `suspects.py` apply.
+    `budgets` is empty, or has the declared budget of each workflow. `begun_first`: new runs come after all others.
     """
 
     time_unix_ms: int
@@ -141,6 +146,8 @@ class ClaimRuns:
     max_delay_ms: int = 0
     run: int = 0
     isolates: bool = False
+    budgets: tuple[bytes, ...] = ()
+    begun_first: bool = False
 
     @property
     def until_unix_ms(self) -> int:
@@ -159,6 +166,10 @@ class ClaimRuns:
             check_label("workflow", name)
         if len(self.max_recoveries) != len(self.workflows):
             raise Invalid("max_recoveries needs one number for each workflow", metadata={"field": "max_recoveries"})
+        if len(self.budgets) not in (0, len(self.workflows)):
+            raise Invalid("budgets needs one entry for each workflow, or none", metadata={"field": "budgets"})
+        for budget in self.budgets:
+            budgets.check(budget)
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,19 +338,21 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     if command.continues and (continued := _continue(tables, command, fingerprint)) is not None:
         return continued
     inherited = _inherited_cancel(tables, command)
-    in_the_way = _due_runs(tables, target, now) if command.if_busy is not IfBusy.QUEUE else []
+    in_the_way = _in_the_way(tables, command)
     if in_the_way and command.if_busy is IfBusy.REJECT:
         raise Conflict(
             f"agent {target.agent!r} is busy with run {in_the_way[0].id!r}",
             reason=Reason.AGENT_BUSY,
             metadata={"agent": target.agent, "run": in_the_way[0].id},
         )
-    _check_queue_has_room(tables, target)
+    replaces = command.if_busy is IfBusy.REPLACE
+    if not (replaces and in_the_way):
+        _check_queue_has_room(tables, target)
     check_payloads(tables, target, command.arguments)
     events = create_agent(tables, target, now, command.actor, command.id)
     if command.has_marks:
         rows.index_by_workflow()
-    events += cancel_runs(tables, in_the_way, Cancel.INTERRUPTED, now, is_forced=False)
+    events += cancel_runs(tables, in_the_way, Cancel.REPLACED if replaces else Cancel.INTERRUPTED, now, is_forced=False)
     number = rows.next_number()
     parent = rows.run_numbered(command.parent) if command.has_marks else None
     # After a restore, a child that is started again keeps its effect keys. The time gives any other run new ones.
@@ -367,6 +380,7 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     save_text(tables, run, Text.ARGUMENTS, command.arguments, now)
     if parent is not None:
         lineage.add_child(rows, parent, run)
+    budgets.grant(rows, run, command.budget)
     if command.has_marks and command.at_unix_ms:
         rows.save_mark(run, Mark.AT, [command.at_unix_ms])
     if command.reserves:
@@ -392,7 +406,9 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
     limit = 0 if rows.is_paused else max(0, min(command.limit, limits.LEASES_HELD - tables.leases.held_count))
     events: list[Event] = []
     until_unix_ms = command.until_unix_ms
-    ready = rows.ready(work, until_unix_ms, limit, now)
+    if command.begun_first and rows.exist:
+        rows.index_by_workflow()
+    ready = rows.ready(work, until_unix_ms, limit, now, begun_first=command.begun_first)
     if command.isolates:
         ready = suspects.admit(tables, work, command.holder, ready, now)
     for run in ready:
@@ -405,6 +421,8 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
         assert lease is not None and log is not None  # noqa: S101, PT018 - for the types
         if run.status is RunStatus.WAITING:
             rows.save_waits(run, ())
+        if command.budgets and not run.claims:
+            budgets.grant(rows, run, command.budgets[command.workflows.index(run.workflow)])
         taken_unix_ms = min(max(run.due_unix_ms, lease.acquired_unix_ms), now + command.max_delay_ms)
         deadline_unix_ms = run.timeout_ms and until_unix_ms and taken_unix_ms + run.timeout_ms
         rows.save_run(
@@ -509,6 +527,7 @@ def retry(tables: Tables, command: RetryRun) -> Applied:
             reason=Reason.RUN_CONFLICT,
             metadata={"run": run.id, "status": run.status.name.lower()},
         )
+    budgets.check_retry(tables.workflows, run)
     log = tables.log(run.target)
     anchor = None if log is None else tables.retention.anchor(log)
     if anchor is not None and 0 < run.read_seq <= anchor.point.seq:
@@ -676,9 +695,13 @@ def _result(tables: Tables, run: RunRecord, events: Sequence[Event]) -> Applied:
     return Applied(RunsResult((tables.workflows.run_numbered(run.number) or run,)), tuple(events))
 
 
-def _due_runs(tables: Tables, target: Target, now: int) -> list[RunRecord]:
-    unended = tables.workflows.unended(target, limits.QUEUED_RUNS)
-    return [run for run in unended if not is_planned(run, now)]
+def _in_the_way(tables: Tables, command: StartRun) -> list[RunRecord]:
+    if command.if_busy is IfBusy.QUEUE:
+        return []
+    unended = tables.workflows.unended(command.target, limits.QUEUED_RUNS)
+    if command.if_busy is IfBusy.REPLACE:
+        return [run for run in unended if run.workflow == command.workflow and not run.claims]
+    return [run for run in unended if not is_planned(run, command.time_unix_ms)]
 
 
 def _end_of_queue(tables: Tables, target: Target, now: int) -> int:

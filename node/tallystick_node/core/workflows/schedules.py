@@ -15,8 +15,8 @@ from tallystick.errors import QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, limits
 from tallystick_node.core.idempotency import is_first_attempt, note_attempt
 from tallystick_node.core.types import Applied, Target
-from tallystick_node.core.workflows import references, runs
-from tallystick_node.core.workflows.records import Schedule, check_agent, check_label, check_value
+from tallystick_node.core.workflows import budgets, references, runs
+from tallystick_node.core.workflows.records import Budget, Schedule, check_agent, check_label, check_value
 
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Event, Tables
@@ -37,8 +37,10 @@ class SetSchedule:
     actor: str = ""
     key: str = ""
     for_run: str = ""
+    budget: bytes = b""
 
     def check(self) -> None:
+        budgets.check(self.budget)
         check_agent(self.target)
         check_label("name", self.name)
         check_label("workflow", self.workflow)
@@ -99,6 +101,9 @@ def set_schedule(tables: Tables, command: SetSchedule) -> Applied:
     events = runs.create_agent(tables, target, now, command.actor)
     schedule = _changed(before, command, rows.next_number() if before is None else before.number)
     rows.save_schedule(schedule)
+    rows.remove_budget(schedule.number)
+    if command.budget:
+        rows.save_budget(Budget(schedule.number, command.budget))
     references.refer_to_payloads(tables, target, schedule.number, now, command.arguments)
     note_attempt(tables, command.key, subject)
     return Applied(ScheduleResult(schedule), tuple(events))
@@ -145,8 +150,9 @@ def fire(tables: Tables, command: FireSchedule) -> Applied:
         run_id = f"schedule-{schedule.number}-{schedule.due_unix_ms // 1000}"
         if (known := rows.run(command.target, run_id)) is not None and known.schedule != schedule.name:
             run_id += f"-{now}-{tables.position}"  # A client has taken the id.
+        budget = found.text if (found := rows.budget(schedule.number)) else b""
         starting = runs.StartRun(
-            now, command.target, run_id, schedule.workflow, schedule.arguments, actor=schedule.actor
+            now, command.target, run_id, schedule.workflow, schedule.arguments, actor=schedule.actor, budget=budget
         )
         with suppress(Refused):  # With a full queue this time is skipped, as it is while the last run lasts.
             events = runs.start(tables, starting, schedule=schedule.name).events

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from tallystick_node.core.types import MAIN, LogRecord
+from tallystick_node.core.types import MAIN, LogRecord, Target
 from tallystick_node.storage.checksums import check_sum
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import SqliteConnection
@@ -31,6 +31,23 @@ class SqlAgentDeletionTables:
             (namespace, max(prefix, after), prefix + AFTER_ANY_NAME, after, skipped, skipped_end, MAIN, limit),
         )
         return [log_of(self._sql, row).record for row in rows]
+
+    def last_used_unix_ms(self, target: Target) -> int:
+        self._flush()
+        rows = self._sql.rows(
+            "SELECT max(time_unix_ms) FROM logs WHERE namespace = ?1 AND agent = ?2"
+            " UNION ALL SELECT max(changed_unix_ms) FROM leases WHERE namespace = ?1 AND agent = ?2",
+            target[:2],
+        )
+        return max(int(unix_ms or 0) for (unix_ms,) in rows)
+
+    def is_pinned(self, target: Target) -> bool:
+        self._flush()
+        query = (
+            "SELECT 1 FROM logs CROSS JOIN pins ON pins.log = logs.number WHERE namespace = ?1 AND agent = ?2"
+            " UNION ALL SELECT 1 FROM cut_points WHERE namespace = ?1 AND agent = ?2 LIMIT 1"
+        )
+        return self._sql.row(query, target[:2]) is not None
 
     def deleted(self, after_position: int, upto: int) -> Sequence[str]:
         rows = self._sql.rows(

@@ -39,6 +39,11 @@ QUEUED_RUNS: Final = Timed(
     "runs INDEXED BY runs_ready_by_agent",
 )
 TIMED_RUNS: Final = QUEUED_RUNS._replace(which=f"{_IS_READY} AND has_timer = 1")
+BEGUN_RUNS: Final = tuple(
+    each._replace(which=f"{each.which} AND has_turn = 1", by_time="runs INDEXED BY runs_begun")
+    for each in (QUEUED_RUNS, TIMED_RUNS)
+)
+"""Those of the queued runs, and those of the timed runs, that have begun."""
 DUE_SCHEDULES: Final = Timed(
     "due_unix_ms", "1", "schedules INDEXED BY schedules_due", "schedules INDEXED BY sqlite_autoindex_schedules_1"
 )

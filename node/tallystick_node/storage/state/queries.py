@@ -17,8 +17,10 @@ from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Final, NamedTuple, TypeAlias
 
+from tallystick._model.names import QUESTIONS
 from tallystick.errors import NotFound, Reason, Unavailable
 from tallystick_node.core import checks, limits
+from tallystick_node.core.idle_agents import why_kept
 from tallystick_node.core.json_values import canonical_json
 from tallystick_node.core.logs import CheckpointEvent, MutationEvent
 from tallystick_node.core.state_machine import Event
@@ -182,6 +184,11 @@ class StateQueries:
         self.activities = ActivityQueries(sql)
         self.run_figures = RunFigures(sql, tables.workflows)
         self.timelines = TimelineQueries(sql, self.leases)
+
+    def idle_agents(self, namespace: str, prefix: str, after: str, before_unix_ms: int, limit: int) -> dict[str, str]:
+        """Return the next agents with a prefix, each with what keeps it, or with "" if it is idle."""
+        logs = self._tables.agent_deletions.matching(namespace, prefix, after, QUESTIONS, limit)
+        return {log.target.agent: why_kept(self._tables, log.target, before_unix_ms) for log in logs}
 
     def drop_states(self) -> None:
         """Drop the cached states of earlier points."""

@@ -29,7 +29,14 @@ from tallystick_node.storage.state.retention import RETENTION_TABLES
 from tallystick_node.storage.state.schemas import SCHEMA_TABLES
 from tallystick_node.storage.state.steps import STEP_TABLES
 from tallystick_node.storage.state.teams import TEAM_TABLES
-from tallystick_node.storage.state.workflows import INDEXED_FORMAT, WORKFLOW_INDEX, WORKFLOW_TABLES, WORKFLOWS_FORMAT
+from tallystick_node.storage.state.workflows import (
+    BEGUN_INDEX,
+    BUDGETS_TABLE,
+    INDEXED_FORMAT,
+    WORKFLOW_INDEX,
+    WORKFLOW_TABLES,
+    WORKFLOWS_FORMAT,
+)
 
 FORMAT: Final = 4
 """The format of a database until its first run, message or schedule, which makes it `WORKFLOWS_FORMAT`."""
@@ -59,7 +66,10 @@ _NEW_TABLES: Final = (
 """Tables that format 4 added."""
 
 _TABLES: Final = (*FORMAT_3, *_NEW_TABLES)
-_LATER_TABLES: Final = {WORKFLOWS_FORMAT: WORKFLOW_TABLES, INDEXED_FORMAT: (*WORKFLOW_TABLES, WORKFLOW_INDEX)}
+_LATER_TABLES: Final = {
+    WORKFLOWS_FORMAT: WORKFLOW_TABLES,
+    INDEXED_FORMAT: (*WORKFLOW_TABLES, WORKFLOW_INDEX, BEGUN_INDEX, BUDGETS_TABLE),
+}
 
 
 def open_sql(path: Path, *, busy_timeout_s: float) -> SqliteConnection:

@@ -1,7 +1,7 @@
 """Runs, their output, inboxes and schedules in SQLite.
 
 These tables make the format 5 of the database. The first command that needs them creates them, so a database keeps the
-format 4 for as long as an older node may have to read a copy of it. Format 6 adds an index in the same way.
+format 4 for as long as an older node may have to read a copy of it. Format 6 is added in the same way.
 """
 # ruff: noqa: S608 - the statements are made of constants
 
@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 from tallystick_node.core.limits import RUN_RESERVED_MS
 from tallystick_node.core.types import Target
 from tallystick_node.core.workflows.records import (
+    Budget,
     Cancel,
     Mark,
     Message,
@@ -36,7 +37,7 @@ from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.limits import COUNTED_WORKFLOWS
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
-from tallystick_node.storage.state.due_rows import DUE_SCHEDULES, QUEUED_RUNS, TIMED_RUNS, DueRows, Timed
+from tallystick_node.storage.state.due_rows import BEGUN_RUNS, DUE_SCHEDULES, QUEUED_RUNS, TIMED_RUNS, DueRows, Timed
 
 T = TypeVar("T")
 
@@ -44,6 +45,11 @@ WORKFLOWS_FORMAT: Final = 5
 INDEXED_FORMAT: Final = 6
 
 WORKFLOW_INDEX: Final = "CREATE INDEX runs_by_workflow ON runs (namespace, workflow, status, number)"
+BEGUN_INDEX: Final = """CREATE INDEX runs_begun ON runs (namespace, workflow, has_timer, ready_unix_ms, number, agent)
+    WHERE ready_unix_ms > 0 AND has_turn = 1"""
+BUDGETS_TABLE: Final = """CREATE TABLE budgets (
+    number INTEGER PRIMARY KEY, text BLOB NOT NULL, is_tightest INTEGER NOT NULL, spent TEXT NOT NULL,
+    upto_number INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT"""
 
 WORKFLOW_TABLES: Final = (
     """CREATE TABLE workflows (
@@ -121,12 +127,14 @@ _LINKS: Final = f"kind = {Mark.DESCENDANT}"
 _OPEN_CHILD: Final = (
     "SELECT 1 FROM runs AS child INDEXED BY runs_by_parent WHERE child.status < 4 AND child.parent > 0 AND child.parent"
 )
+_HAS_DESCENDANTS: Final = f"""EXISTS ({_OPEN_CHILD} = runs.number) OR EXISTS (
+    SELECT 1 FROM run_waits WHERE run = runs.number AND {_LINKS} AND (
+        EXISTS (SELECT 1 FROM runs AS below WHERE below.number = CAST(name AS INTEGER))
+        OR EXISTS ({_OPEN_CHILD} = CAST(name AS INTEGER))))"""
+_HAS_BUDGET: Final = "EXISTS (SELECT 1 FROM budgets WHERE budgets.number = runs.number AND is_tightest)"
 _IS_NEEDED: Final = f"""CASE WHEN parent > 0
     THEN EXISTS (SELECT 1 FROM runs AS above WHERE above.number = runs.parent AND above.status NOT IN (4, 6))
-    ELSE EXISTS ({_OPEN_CHILD} = runs.number) OR EXISTS (
-        SELECT 1 FROM run_waits WHERE run = runs.number AND {_LINKS} AND (
-            EXISTS (SELECT 1 FROM runs AS below WHERE below.number = CAST(name AS INTEGER))
-            OR EXISTS ({_OPEN_CHILD} = CAST(name AS INTEGER)))) END"""
+    ELSE {_HAS_DESCENDANTS} END"""
 _LOSSES_KEPT: Final = 10_000
 _ANSWERS_KEPT: Final = 256
 _RUNS_KEPT: Final = 2048
@@ -185,7 +193,7 @@ class SqlWorkflowTables:
         self._answers: dict[object, object] = {}
         self._answered_at = 0
         self._changed_agents: dict[Target, set[WorkerNews]] | None = {}
-        self.exist = self.may_have_pending = self._is_indexed = False
+        self.exist = self.may_have_pending = self.may_have_budgets = self._is_indexed = False
         self.woken = 0
         self.lost_workers: Final = deque[tuple[RunRecord, bool]](maxlen=_LOSSES_KEPT)
         self.ends: Final[dict[tuple[str, str], Counter[RunStatus]]] = {}
@@ -194,6 +202,7 @@ class SqlWorkflowTables:
         """Load what is kept in memory from the database."""
         self.exist = self.may_have_pending = self._sql.format >= WORKFLOWS_FORMAT
         self._is_indexed = self._sql.format >= INDEXED_FORMAT
+        self.may_have_budgets = self._is_indexed and self._sql.row("SELECT 1 FROM budgets LIMIT 1") is not None
         self._records.clear()
         self._records_by_id.clear()
         self._due_rows.forget()
@@ -213,7 +222,8 @@ class SqlWorkflowTables:
 
     def index_by_workflow(self) -> None:
         if not self._is_indexed:
-            self._sql.execute(WORKFLOW_INDEX)
+            for statement in (WORKFLOW_INDEX, BEGUN_INDEX, BUDGETS_TABLE):
+                self._sql.execute(statement)
             self._sql.execute(f"PRAGMA user_version = {INDEXED_FORMAT}")
             self._is_indexed = True
 
@@ -289,6 +299,9 @@ class SqlWorkflowTables:
     def fruitless_run(self, target: Target) -> RunRecord | None:
         return self._run(f"{_IN_QUEUE} AND has_turn = 1 AND status = 2 AND fruitless > 0", *target[:2])
 
+    def has_runs(self, target: Target) -> bool:
+        return bool(self._number(f"SELECT 1 FROM runs WHERE {_AGENT} LIMIT 1", *target[:2]))
+
     def count_unended(self, target: Target) -> int:
         return self._number(f"SELECT count(*) FROM runs {_IN_QUEUE}", *target[:2])
 
@@ -301,10 +314,16 @@ class SqlWorkflowTables:
             f"INDEXED BY runs_ready_by_agent WHERE {_AGENT} AND has_timer IN (0, 1) AND ready_unix_ms > 0", *target[:2]
         )
 
-    def ready(self, work: Work, until_unix_ms: int, limit: int, now_unix_ms: int = 0) -> Sequence[RunRecord]:
+    def ready(
+        self, work: Work, until_unix_ms: int, limit: int, now_unix_ms: int = 0, *, begun_first: bool = False
+    ) -> Sequence[RunRecord]:
         queued, timed = self._runs_for(work, now_unix_ms)
         due = self._due(queued, work, MAX_INTEGER, limit) + self._due(timed, work, until_unix_ms, limit)
-        return [self._indexed(number) for _, number in sorted(due)[:limit]]
+        begun: list[tuple[int, int]] = []
+        if begun_first and len(due) >= limit:  # Otherwise there is a place for each.
+            for kind, until in zip(BEGUN_RUNS, (MAX_INTEGER, until_unix_ms), strict=True):
+                begun += self._due(kind._replace(allowed=queued.allowed, value=queued.value), work, until, limit)
+        return [self._indexed(number) for _, number in list(dict.fromkeys(sorted(begun) + sorted(due)))[:limit]]
 
     def first_due(self, work: Work, now_unix_ms: int, own_unix_ms: int = 0) -> tuple[int, int] | None:
         """Return the time and the number of a run or schedule that a worker can claim, now or else next.
@@ -431,6 +450,8 @@ class SqlWorkflowTables:
         which = "runs_ended_with_output WHERE output_bytes > 0 AND" if with_output else "runs_ended WHERE"
         if keeps_needed:
             which += f" status != {RunStatus.FAILED} AND" if with_output else f" NOT {_IS_NEEDED} AND"
+            if self.may_have_budgets and not with_output:
+                which += f" NOT ({_HAS_BUDGET} AND ({_HAS_DESCENDANTS})) AND"
         order = "ORDER BY ended_unix_ms, number LIMIT ?"
         return self._runs(f"INDEXED BY {which} status >= 4 AND ended_unix_ms < ? {order}", before_unix_ms, limit)
 
@@ -486,6 +507,8 @@ class SqlWorkflowTables:
         self._remember(run)
         if run.ready_unix_ms:
             self._due_rows.note(TIMED_RUNS if run.has_timer else QUEUED_RUNS, run, run.ready_unix_ms)
+            if run.has_turn:
+                self._due_rows.note(BEGUN_RUNS[run.has_timer], run, run.ready_unix_ms)
         is_for_all = bool(run.cancel or (before and before.cancel) or (run.has_timer and run.ready_unix_ms))
         is_news = is_for_all or before is None or before.ready_unix_ms or run.ready_unix_ms
         self._note(run.target, [WorkerNews(run.workflow, is_for_all)] if is_news else ())
@@ -495,6 +518,7 @@ class SqlWorkflowTables:
         for table in _OF_RUNS:
             self._delete(table, "run = ?", run.number)
         self._delete("runs", "number = ?", run.number)
+        self.remove_budget(run.number)
         self._forget(run.number)
         self._note(run.target)
 
@@ -514,6 +538,9 @@ class SqlWorkflowTables:
             self._delete(table, f"run IN (SELECT number FROM runs WHERE {_AGENT})", *names)
         for (number,) in self._sql.rows(f"SELECT number FROM runs WHERE {_AGENT}", names):
             self._forget(number)
+        for table in ("runs", "schedules") if self.may_have_budgets else ():
+            for (number,) in self._sql.rows(f"SELECT number FROM {table} WHERE {_AGENT} ORDER BY number", names):
+                self.remove_budget(number)
         for table in _OF_AGENTS:
             self._delete(table, _AGENT, *names)
         self._note(target)
@@ -612,6 +639,21 @@ class SqlWorkflowTables:
             if not self.unended_children(number, 0, MAX_INTEGER, 1):
                 self._delete("run_waits", f"run = ? AND {_LINKS} AND name = ?", above, _sortable(number))
 
+    # Budgets.
+
+    def budget(self, number: int) -> Budget | None:
+        rows = self._select("budgets", "WHERE number = ?", number) if self.may_have_budgets else ()
+        return next(map(Budget._make, rows), None)
+
+    def save_budget(self, budget: Budget) -> None:
+        self.index_by_workflow()
+        self._put("budgets", [int(each) if isinstance(each, int) else each for each in budget])
+        self.may_have_budgets = True
+
+    def remove_budget(self, number: int) -> None:
+        if self.budget(number) is not None:  # As in `save_mark`.
+            self._delete("budgets", "number = ?", number)
+
     # Output.
 
     def output(self, number: int, after_seq: int, limit: int, max_bytes: int) -> list[tuple[int, OutputEvent]]:
@@ -692,6 +734,7 @@ class SqlWorkflowTables:
 
     def remove_schedule(self, schedule: Schedule) -> None:
         self._delete("schedules", "number = ?", schedule.number)
+        self.remove_budget(schedule.number)
 
     def _due(self, kind: Timed, work: Work, until_unix_ms: int, limit: int) -> list[tuple[int, int]]:
         """Return the times and numbers of the first rows that a worker can take until a time."""
@@ -780,7 +823,8 @@ def check_workflows(sql: SqliteConnection) -> None:
     """Raise DatabaseDamagedError if a row of workflows is damaged, or lacks the row that it belongs to."""
     if sql.format < WORKFLOWS_FORMAT:
         return
-    for table in ("workflows", "pending_cancels", "pending_wakes", "payload_releases", *_OF_AGENTS, *_OF_RUNS):
+    later = ("budgets",) if sql.format >= INDEXED_FORMAT else ()
+    for table in ("workflows", *later, "pending_cancels", "pending_wakes", "payload_releases", *_OF_AGENTS, *_OF_RUNS):
         with closing(sql.each(f"SELECT * FROM {table}")) as rows:
             for row in rows:
                 _checked(sql, table, row)

@@ -1,0 +1,36 @@
+"""Decides whether an agent is idle, so that it can be deleted without taking anything from work that goes on."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from tallystick._model.owned_names import pause_request
+from tallystick._model.question_names import ANSWERED_SEQ, questions_prefix
+from tallystick_node.core.types import MAIN, Target
+
+if TYPE_CHECKING:
+    from tallystick_node.core.state_machine import Tables
+
+_QUESTIONS_READ: Final = 1000
+"""An agent with so many stored questions stays, since a further one may be open."""
+
+
+def why_kept(tables: Tables, target: Target, before_unix_ms: int) -> str:
+    """Return what an agent has that keeps it, such as "a lease"; "" if it has been idle since before a time.
+
+    Replicas apply this, so a change of the rules needs a new peer version.
+    """
+    namespace, agent, rows = target.namespace, target.agent, tables.workflows
+    if tables.agent_deletions.last_used_unix_ms(target) >= before_unix_ms:
+        return "recent use"
+    questions = tables.agent_deletions.matching(namespace, questions_prefix(agent), "", "", _QUESTIONS_READ)
+    reasons = {
+        "a lease": any(tables.leases.held_of_agent(namespace, name) for name in (agent, pause_request(agent, MAIN))),
+        "a kept run": rows.has_runs(target),
+        "a schedule": rows.count_schedules(target),
+        "an unread message": rows.count_messages(target),
+        "an open question": len(questions) == _QUESTIONS_READ or any(log.seq < ANSWERED_SEQ for log in questions),
+        "recent use": any(log.time_unix_ms >= before_unix_ms for log in questions),
+        "a pin or a team checkpoint": tables.agent_deletions.is_pinned(target),
+    }
+    return next((reason for reason, applies in reasons.items() if applies), "")

@@ -1,0 +1,95 @@
+"""Budgets, which cancel a run and its descendants once a sum of their usage has reached an amount.
+
+No run has a budget before peer version 1.8, so these rules never apply to older entries.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import orjson
+
+from tallystick.errors import Conflict, Invalid, Reason
+from tallystick_node.core import checks, limits
+from tallystick_node.core.workflows.cancels import cancel_runs
+from tallystick_node.core.workflows.lineage import ancestors, usage_of
+from tallystick_node.core.workflows.records import (
+    Budget,
+    Cancel,
+    Reach,
+    RunRecord,
+    RunStatus,
+    WorkflowTables,
+    check_figures,
+)
+
+if TYPE_CHECKING:
+    from tallystick_node.core.state_machine import Event, Tables
+
+_ALMOST: Final = 1 - 1e-12
+"""A hundred times 0.1 must reach 10, though the sum of these floats is a little less."""
+
+
+def check(text: bytes) -> None:
+    """Raise `Invalid` unless this is empty or the JSON text of a budget."""
+    amounts = check_figures("budget", text) if text else {}
+    checks.check_count("budget", len(amounts), limits.USAGE_NAMES)
+    if any(amount <= 0 for amount in amounts.values()):
+        raise Invalid("the amounts of a budget must be above 0", metadata={"field": "budget"})
+
+
+def grant(rows: WorkflowTables, run: RunRecord, text: bytes) -> None:
+    """Give a budget to a run that has not begun, unless it has one."""
+    if text and rows.budget(run.number) is None:
+        tighter = orjson.loads(text)
+        for above, budget in covering(rows, run):
+            used = orjson.loads(above.usage)
+            for name, amount in budget.amounts.items():
+                if name in tighter and not budget.spent and amount - used.get(name, 0) <= tighter[name]:
+                    del tighter[name]
+        rows.save_budget(Budget(run.number, text, is_tightest=bool(tighter)))
+
+
+def covering(rows: WorkflowTables, run: RunRecord) -> list[tuple[RunRecord, Budget]]:
+    """Return the budgets against which the usage of a run counts, each with the run that has it."""
+    chain = (run, *ancestors(rows, run)) if rows.may_have_budgets else ()
+    return [(each, budget) for each in chain if (budget := rows.budget(each.number)) is not None]
+
+
+def enforce(tables: Tables, run: RunRecord, budget: Budget, now: int) -> list[Event]:
+    """Cancel a run and its descendants if its budget has just run out. That happens once, so they can clean up."""
+    used = orjson.loads(run.usage)
+    spent = [name for name, amount in budget.amounts.items() if used.get(name, 0) >= amount * _ALMOST]
+    if budget.spent or not spent:
+        return []
+    tables.workflows.save_budget(budget._replace(spent=spent[0], upto=tables.workflows.last_number))
+    return cancel_runs(tables, [run], Cancel.BUDGET, now, is_forced=False, reach=Reach.ALL)
+
+
+def why_stopped(rows: WorkflowTables, run: RunRecord) -> str:
+    """Say which budget has run out since a run was started; "" if none has."""
+    for owner, budget in covering(rows, run):
+        if run.number <= budget.upto:
+            whose = "its" if owner.number == run.number else "an ancestor's"
+            return f"{whose} budget of {budget.amounts[budget.spent]} {budget.spent} ran out"
+    return ""
+
+
+def check_retry(rows: WorkflowTables, run: RunRecord) -> None:
+    """Refuse to retry a run that a budget would have cancelled. One that has its cancel only finishes its cleanup."""
+    if not run.cancel and (why := why_stopped(rows, run)):
+        raise Conflict(
+            f"run {run.id!r} cannot be retried, since {why}. Start a new run",
+            reason=Reason.RUN_CONFLICT,
+            metadata={"run": run.id, "status": run.status.name.lower()},
+        )
+
+
+def unreported(rows: WorkflowTables, run: RunRecord) -> list[str]:
+    """Return the figures that are in the budget of a run that is done, but not in its usage."""
+    if run.status is not RunStatus.DONE or (budget := rows.budget(run.number)) is None:
+        return []
+    used = orjson.loads(usage_of(rows, run))
+    if not used and rows.unended_children(run.number, 0, rows.last_number, 1):  # It has left the work to them.
+        return []
+    return [name for name in budget.amounts if name not in used]

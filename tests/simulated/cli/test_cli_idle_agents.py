@@ -1,0 +1,86 @@
+"""`tallystick agent delete --idle` deletes the agents that nothing needs, and no others."""
+
+from __future__ import annotations
+
+import pytest
+
+from tallystick import ops
+from tallystick_node.api import teams
+from tallystick_node.cli.agent import idle
+from tallystick_node.cli.errors import ExitCode
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.core import limits
+from tallystick_node.versions import Since
+from tests.simulated.cli import test_cli_workflows
+from tests.simulated.cli.test_cli_workflows import records
+from tests.simulated.workflows.harness import simulated
+
+pytestmark = pytest.mark.slow
+says = test_cli_workflows.says
+
+DELETE = ("agent", "delete", "--prefix", "c", "--idle", "20s")
+
+
+async def write_to(client, *names):
+    for name in names:
+        await client.agent(name).append(ops.set("/n", 1))
+
+
+async def names_in(client):
+    return {each.name async for each in client.agents()}
+
+
+@simulated()
+async def test_only_agents_that_nothing_needs_are_deleted(cluster, client, says, monkeypatch):
+    monkeypatch.setattr(teams, "_IDLE_PAGE", 4)
+    monkeypatch.setattr(limits, "DELETED_MUTATIONS", 1)
+    unused = ["c/1", "c/2", "c/3", "c/4", "c/5"]
+    needed = {f"c/{each}" for each in ("branch", "lease", "run", "cron", "mail", "ask", "pin", "team", "own", "adk/x")}
+    needed |= {"claims/x", "other"}
+    await write_to(client, *unused, *sorted(needed))
+    await client.agent("c/branch").fork("b")
+    await (await client.agent("c/run").start("w")).cancel()
+    await client.agent("c/cron").schedule("s", "w", cron="@daily")
+    await client.agent("c/mail").send("hello")
+    with pytest.raises(TimeoutError):
+        await client.agent("c/ask").ask("Sure?", id="q", timeout_s=0)
+    await client.agent("c/pin").checkpoint("kept")
+    await client.agent("c/pin").pin("kept")
+    await client.team("c/team").checkpoint("kept")
+    async with client.agent("c/lease").lease():
+        await cluster.sleep(30)
+        await client.agent("c/branch", branch="b").append(ops.set("/n", 2))
+        command = (*DELETE, "--skip", "c/own")
+        *listed, summary = records(await says(cluster, *command, "--dry-run", "--json"))
+        assert ([each["agent"] for each in listed], sum(summary["kept"].values())) == (unused, len(needed) - 1)
+        assert "5 idle agents" in (await says(cluster, *command)).err
+        assert await names_in(client) == {*unused, *needed}
+        said = (await says(cluster, *command, "--yes")).out
+    assert said.startswith("deleted 5 agents\n")
+    assert "kept 1 agent because of a lease" in said
+    assert await names_in(client) == needed
+
+
+@simulated(nodes=3)
+async def test_the_node_keeps_an_agent_that_is_used_after_it_was_found(cluster, client, says, monkeypatch):
+    async def after_use(search, names, delete=idle._Search.delete):
+        await write_to(client, "c/1")
+        await client.agent("c/2").send("hello")
+        return await delete(search, names)
+
+    monkeypatch.setattr(idle._Search, "delete", after_use)
+    await write_to(client, "c/1", "c/2", "c/3")
+    await cluster.sleep(21)
+    assert records(await says(cluster, *DELETE, "--yes", "--json")) == [{"deleted": 1, "kept": {"recent use": 2}}]
+    assert await names_in(client) == {"c/1", "c/2"}
+
+
+@simulated()
+async def test_unclear_options_and_older_nodes_delete_nothing(cluster, client, says, monkeypatch):
+    await write_to(client, "c")
+    await cluster.sleep(21)
+    for options in ((), ("--prefix", "c"), ("--idle", "1s"), ("c", "--dry-run"), ("c", "--idle", "9d")):
+        assert (await says(cluster, "agent", "delete", *options, "--yes")).code == ExitCode.USAGE
+    monkeypatch.setattr(Replica, "version", Since.IDLE_AGENTS - 1)
+    assert "all nodes are upgraded" in (await says(cluster, *DELETE, "--yes")).err
+    assert await names_in(client) == {"c"}

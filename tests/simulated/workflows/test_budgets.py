@@ -1,0 +1,173 @@
+"""Budgets stop a run with its descendants, however it was started."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+import grpc
+import pytest
+
+import tallystick
+import tallystick.testing
+from tallystick_node.api.workflows import WorkflowServicer
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.core import limits
+from tallystick_node.versions import Since
+from tests.simulated.workflows.harness import happened, has_status, note, simulated
+
+pytestmark = pytest.mark.slow
+
+
+@tallystick.step
+async def paid_call(dollars):
+    await asyncio.sleep(0.1)
+    happened.append("paid")
+    tallystick.usage(dollars=dollars)
+
+
+@tallystick.workflow(budget={"dollars": 3})
+async def spender(agent, dollars=1, calls=200, fails=False):
+    try:
+        for _ in range(calls):
+            await paid_call(dollars)
+    except asyncio.CancelledError:
+        await note("cleanup")
+        raise
+    if fails:
+        raise ValueError
+
+
+@tallystick.workflow(budget={"dollars": 10})
+async def spending_team(agent):
+    await agent.results([await agent.client.agent(f"m/{n}").start(spender, 0.1) for n in range(8)])
+
+
+@tallystick.workflow(budget={"dollars": 2})
+async def delegator(agent):
+    await agent.client.agent("failed").start(spender, calls=0, fails=True, id="r")
+    await agent.client.agent("planned").start(spender, at=86400, id="r")
+    await agent.client.agent("busy").start(spender, at=5, id="r")
+
+
+@tallystick.workflow(budget={"dollars": 100})
+async def paid_round(agent, number):
+    await paid_call(1)
+    await agent.start(paid_round.with_options(budget={"dollars": 12}) if number == 3 else paid_round, number + 1, at=20)
+
+
+@tallystick.step
+def blocking_paid_call():
+    happened.append("paid")
+    tallystick.usage({f"figure{n}": 1 for n in range(32)})
+    tallystick.usage(dollars=0.1)
+
+
+@tallystick.workflow
+def blocking_spender(agent):
+    for _ in range(20):
+        blocking_paid_call()
+
+
+@simulated(nodes=3)
+async def test_a_team_stops_with_at_most_one_more_step_for_each_child(cluster, client):
+    async with cluster.connect() as other, other.worker(spender, concurrency=4), client.worker(spending_team, spender):
+        run = await client.agent("lead").start(spending_team)
+        with pytest.raises(tallystick.RunCancelled, match="its budget of 10 dollars ran out"):
+            await run.result()
+        await cluster.sleep(2)
+    assert 100 <= happened.count("paid") <= 108
+    assert happened.count("cleanup") == 8
+    assert {each.detail async for each in client.runs(prefix="m/")} == {"an ancestor's budget of 10 dollars ran out"}
+
+
+@simulated()
+async def test_each_kind_of_start_gets_its_budget(cluster, client):
+    larger = spender.with_options(budget={"dollars": 4})
+    with pytest.raises(tallystick.RunCancelled):
+        await client.agent("here").run(larger)
+    await client.agent("name").start("spender")
+    await client.agent("none").start(spender.with_options(budget={}), calls=6)
+    await client.agent("option").start(larger)
+    for name, workflow in (("cron", larger), ("reset", larger), ("reset", "spender")):
+        await client.agent(name).schedule("s", workflow, cron="* * * * *")
+    await cluster.kill("a")
+    await cluster.restart("a")
+    async with client.worker(spender):
+        await cluster.sleep(70)
+    spent = {each.agent: each.usage["dollars"] async for each in client.runs() if each.status.has_ended}
+    assert spent == {"here": 4, "name": 3, "none": 6, "option": 4, "cron": 4, "reset": 3}
+
+
+@simulated()
+async def test_the_budget_of_an_ended_run_stops_planned_runs_and_retries(cluster, client, caplog):
+    failed, planned, busy = (client.agent(name).get_run("r") for name in ("failed", "planned", "busy"))
+    async with client.worker(delegator, spender):
+        run = await client.agent("lead").start(delegator)
+        await run.result()
+        await has_status(failed, "failed")
+        await failed.retry()
+        await has_status(busy, "cancelled")
+    assert (await run.status(), await planned.status(), happened.count("paid")) == ("done", "cancelled", 2)
+    with pytest.raises(tallystick.Conflict, match="budget of 2 dollars ran out"):
+        await failed.retry()
+    assert "without reporting" not in caplog.text
+
+
+@simulated(runs_kept_s=30)
+async def test_a_budget_in_the_middle_of_a_long_chain_outlasts_expiry(cluster, client, monkeypatch):
+    monkeypatch.setattr(limits, "USAGE_ANCESTORS", 1)
+    monkeypatch.setattr(limits, "USAGE_FIRST_ANCESTORS", 1)
+    async with client.worker(paid_round):
+        await client.agent("loop").start(paid_round, 1)
+        await cluster.sleep(400)
+    assert happened.count("paid") == 3 + 12
+
+
+@simulated()
+async def test_a_figure_that_was_never_reported_gets_a_warning(cluster, client, caplog):
+    async with client.worker(spender):
+        run = await client.agent("a").start(spender.with_options(budget={"dollars": 5, "usd": 5}), calls=1)
+        await run.result()
+    (warning,) = (await run.info()).warnings
+    assert "a budget for 'usd'" in warning
+    assert warning in caplog.text
+
+
+def test_the_test_kit_stops_a_blocking_workflow_that_has_many_other_figures():
+    with pytest.raises(tallystick.RunCancelled, match="budget of 1 dollars"):
+        tallystick.testing.run(blocking_spender.with_options(budget={"dollars": 1}))
+    assert happened.count("paid") == 10
+
+
+def test_a_budget_needs_amounts_above_zero():
+    for budget in (5, {"dollars": 0}, {"dollars": math.nan}, {"dollars": True}, {"dollars": "5"}, {1: 1}):
+        with pytest.raises(tallystick.Invalid, match="above 0"):
+            spender.with_options(budget=budget)
+
+
+@pytest.fixture(params=["another member", "this node"])
+def _older_node(request, monkeypatch):
+    async def unimplemented(_servicer, _request, context):
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+
+    if request.param == "this node":
+        monkeypatch.setattr(WorkflowServicer, "CheckRunOptions", unimplemented)
+    else:
+        monkeypatch.setattr(Replica, "version", Since.BUDGETS - 1)
+
+
+@pytest.mark.usefixtures("_older_node")
+@simulated()
+async def test_the_new_options_are_refused_until_all_nodes_know_them(cluster, client):
+    agent = client.agent("a")
+    for call in (
+        lambda: agent.start(spender),
+        lambda: agent.start("other", if_busy="replace"),
+        lambda: agent.schedule("s", spender, cron="@daily"),
+        client.worker(spender).__aenter__,
+    ):
+        with pytest.raises(tallystick.Unavailable, match="all nodes are upgraded"):
+            await call()
+    await agent.start("other", id="plain")
+    assert [each.id async for each in client.runs()] == ["plain"]
