@@ -92,7 +92,7 @@ async def test_each_kind_of_start_gets_its_budget(cluster, client):
     for name, workflow in (("cron", larger), ("reset", larger), ("reset", "spender")):
         await client.agent(name).schedule("s", workflow, cron="* * * * *")
     await cluster.kill("a")
-    await cluster.restart("a")
+    await cluster.start("a")
     async with client.worker(spender):
         await cluster.sleep(70)
     spent = {each.agent: each.usage["dollars"] async for each in client.runs() if each.status.has_ended}

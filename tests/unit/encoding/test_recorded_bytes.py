@@ -219,6 +219,8 @@ def test_commands_have_the_recorded_bytes():
 def fingerprints(command):
     """Return the fingerprints that a node gives a client's request, and its bytes where they are made in one go."""
     command = replace(command, idempotency=None) if hasattr(command, "idempotency") else command
+    if isinstance(command, DeleteAgents):  # The recorded fingerprint is that of a release without this field.
+        command = replace(command, idle_before_unix_ms=0)
     match command:
         case Append() | Checkpoint() | DeleteAgent() | BeginStep() | EndStep() | BeginTurn() | EndTurn():
             return [fingerprint(command), encode_request(command, "key")]

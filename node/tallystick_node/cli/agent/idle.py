@@ -44,7 +44,7 @@ async def delete_idle(
             count += len(names) if dry_run else await search.delete(names)
             for name in names if dry_run else ():
                 if connection.as_json:
-                    write_json({"agent": name})
+                    write_json({"agent": name}, indent=False)
                 else:
                     click.echo(name)
     _report(connection, count, search.kept, dry_run=dry_run)
@@ -52,7 +52,7 @@ async def delete_idle(
 
 def _report(connection: Connection, count: int, kept: Counter[str], *, dry_run: bool) -> None:
     if connection.as_json:
-        write_json({"idle" if dry_run else "deleted": count, "kept": dict(+kept)})
+        write_json({"idle" if dry_run else "deleted": count, "kept": dict(+kept)}, indent=False)
         return
     click.echo(f"{'would delete' if dry_run else 'deleted'} {pluralize(count, 'agent')}")
     for reason, agents in sorted((+kept).items()):
