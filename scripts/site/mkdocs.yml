@@ -105,12 +105,14 @@ nav:
           - operations/production.md
           - operations/containers.md
           - operations/kubernetes.md
+          - operations/workers.md
       - Secure:
           - operations/access.md
           - operations/encryption.md
           - operations/erase.md
       - Keep running:
           - operations/monitor.md
+          - operations/traces.md
           - operations/recover.md
           - operations/upgrade.md
   - Reference:
