@@ -607,3 +607,13 @@ def test_claims_and_listings_find_what_a_scan_of_all_runs_finds(store, monkeypat
         period = range(wanted.since_unix_ms, wanted.until_unix_ms or 2 * NOW)
         own = [run for run in own if (run.ended_unix_ms or run.created_unix_ms) in period]
         assert found[::-1] == [run for run in own if run.status in (wanted.statuses or RunStatus)]
+
+
+def test_a_budget_is_removed_with_its_run_schedule_or_agent(store):
+    budget = b'{"dollars":1}'
+    numbers = [store.start(name, budget=budget).number for name in "ab"]
+    numbers += [store.do(replace(schedule(name, LATER), budget=budget)).schedule.number for name in "ab"]
+    assert all(map(store.rows.budget, numbers))
+    store.all([end(store.claim()), runs.RemoveEndedRuns(LATER, LATER, LATER, keeps_needed=True)])
+    store.all([schedules.DeleteSchedule(NOW, target("a"), "s"), DeleteAgent(NOW, target("b"))])
+    assert not any(map(store.rows.budget, numbers))
