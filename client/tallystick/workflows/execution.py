@@ -325,7 +325,7 @@ class Execution:
         if stored.result:  # The run has failed with this, and is retried.
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
             await self._forget(failure.get("forget", ()))
-            await self.children.retry(failure.get("children", ()))
+            await self.children.retry(failure)
 
     async def _once_steps(self, name: str) -> list[EarlierStep]:
         steps = await self._agent_log.earlier(ONCE + name)
@@ -395,7 +395,7 @@ class Execution:
         failures = scope.failures.that_ended(self.cancellation.as_raised(error))
         ending = [note for failure in failures for note in failure.notes]
         forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)
-        children = [] if isinstance(error, GiveUp) else await self.children.that_ended(failures)
+        children = {} if isinstance(error, GiveUp) else await self.children.that_ended(failures)
         await self._replay.notes.write()
         raised, own = error, own_frames(error)
         if isinstance(error, GiveUp):
@@ -411,7 +411,7 @@ class Execution:
             "error": stored_error(error),
             "forget": list(forget),
             **({"cleanup": effect} if effect else {}),
-            **({"children": children} if children else {}),
+            **children,
             "traceback": "".join(traceback.format_list(own)),
         }
 

@@ -291,6 +291,7 @@ class RunHandle(Generic[ResultT]):
         return run.ended_unix_ms if STATUSES[run.status].has_ended else 0
 
     async def _awaited(self, execution: Execution, wait: Wait) -> JSON:
+        await execution.children.retry_if_left(self._agent, self._id)
         run = await self._store.get_with_others(self._agent, self._id)
         if not STATUSES[run.status].has_ended:
             execution.check_other_agent(self._agent)
@@ -331,7 +332,10 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
         return (await store.start(request, arguments)).run.id
 
     identity: list[JSON] = [store.namespace, request.agent.agent, request.workflow, given_id, arguments.identity]
-    return cast("str", await recorded("agent.start", identity, write, target=identity[:3]))
+    run_id = cast("str", await recorded("agent.start", identity, write, target=identity[:3]))
+    if execution is not None and request.HasField("parent"):
+        execution.children.was_started(request.agent.agent, run_id)
+    return run_id
 
 
 async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, given_key: str | None) -> None:

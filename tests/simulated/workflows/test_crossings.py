@@ -380,3 +380,20 @@ async def test_agent_run_begins_a_new_run_after_give_up(cluster, client):
     await client.agent("a").run(saga)
     assert happened.count("reserved") == 2
     assert [each.status async for each in client.runs()] == ["done", "failed"]
+
+
+@simulated()
+async def test_one_retry_reaches_the_children_that_are_awaited_in_sequence(cluster, client):
+    @tallystick.workflow
+    async def in_sequence(agent):
+        children = [await agent.client.agent(f"child-{each}").start(provided, each, id="c") for each in range(4)]
+        return [await child.result() for child in children[:3]]
+
+    async with client.worker(in_sequence, provided):
+        run = await client.agent("a").start(in_sequence)
+        await has_status(run, "failed")
+        await has_status(never_awaited := client.agent("child-3").get_run("c"), "failed")
+        happened.append("repaired")
+        await run.retry()
+        assert await run.result() == [0, 1, 2]
+    assert await never_awaited.status() == "failed"
