@@ -152,7 +152,7 @@ class Cancellation:
             await self._scope.order.wait(own.seq)
             raise self._raised_by(call, asyncio.CancelledError(), own)
         if not call.has_outcome or self.came_before(call):
-            may_have_cleanup = self.is_wanted and await self._was_interrupted_inside(call)
+            may_have_cleanup = self.is_wanted and self._was_interrupted(call)
             try:
                 await self.hold(call)
             except (asyncio.CancelledError, Cancelled):
@@ -167,21 +167,21 @@ class Cancellation:
             if call.caller.is_thread:
                 self._at_work[call] = not self.is_delivered
 
-    async def _was_interrupted_inside(self, call: Call) -> bool:
-        """Return whether an earlier execution may have ended in this call, after making other calls inside it."""
+    def _was_interrupted(self, call: Call) -> bool:
+        """Return whether an earlier execution may have ended within the code of a step or a plain child."""
         replay = self._scope.run.replay
-        if call.has_outcome or call.attempts or self._note(_ENDED, call.key):
+        if call.has_outcome or call.attempts or self._note(_ENDED, call.key) or self._note(_LEFT, call.key):
             return False
-        if (outer := replay.stored.by_name.get(call.name)) is None and call.name.startswith(replay.run_name):
-            return self._is_replaying and call.label.startswith(CHILD)  # The run doesn't store that a child begins.
-        later = [name for name, each in replay.stored.by_name.items() if each.seq > (outer.seq if outer else 0)]
-        return bool(later and await replay.stored.inside(call.name, later))
+        if call.label.startswith(CHILD):
+            return self._is_replaying  # The run doesn't store that a child begins.
+        stored = replay.stored.get(call.name) if call.step or call.once_per is not None else None
+        return stored is not None and not (stored.step and stored.step.ended_seq)
 
     def _warn_of_skipped_cleanup(self, call: Call) -> None:
         """Making the call again would repeat the effects of its own code after the cancel."""
         warning = (
             f"run {self._stored.id} was cancelled while no worker was executing its call of {call.label}, so cleanup "
-            "steps inside that call may not have run. Check what it has left, and move its cleanup into the workflow"
+            "inside that call may not have run. Check what it has left, and move its cleanup into the workflow"
         )
         logger.warning("%s", warning)
         self._scope.run.replay.notes.add(DIVERGED, call.key, {"new": "", "warning": warning})

@@ -174,7 +174,8 @@ async def test_a_cancel_that_cannot_enter_an_interrupted_step_leaves_a_warning(c
         async with client.worker(travelling):
             with pytest.raises(RunCancelled):
                 await run.result()
-        assert ["book, so cleanup" in each for each in (await run.info()).warnings] == [True] * is_nested
+        (warning,) = (await run.info()).warnings
+        assert ("book, so cleanup" if is_nested else "slow, so cleanup") in warning
 
 
 def test_the_step_that_makes_a_state_unreadable_is_named(caplog):
