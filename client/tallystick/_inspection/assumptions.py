@@ -79,7 +79,7 @@ async def _check_wait(
     try:
         for _ in range(2):  # A task of a group begins one turn later.
             await sleep(0)
-        survey = Survey(main, main.get_coro(), {other: 1}, [], lambda each: _IS_SAMPLE in each)
+        survey = Survey(main, main.get_coro(), {other: 1}, [], asyncio.all_tasks(), lambda each: _IS_SAMPLE in each)
         found = survey.is_any_at_work(), survey.has_time_limit(), survey.has_timer(), gather_around(other) is awaited
         _expect(what, found, (is_at_work, has_time_limit, what == "sleep", what == "gather"))
         _expect(f"the place of {what}", survey.places()[0].split()[0], "_awaiting+2")
@@ -117,7 +117,7 @@ def _check_handlers() -> None:
 
 def _check_threads(waiting: int) -> None:
     """The thread that has called `hold` waits for a future with a timeout, or is about to."""
-    own, other = (Survey(None, None, {}, [each], bool) for each in (threading.get_ident(), waiting))
+    own, other = (Survey(None, None, {}, [each], (), bool) for each in (threading.get_ident(), waiting))
     _expect("a thread at work", own.is_any_at_work(), right=True)
     looks = (other.has_time_limit() or threading.Event().wait(0.001) for _ in range(5000))
     _expect("a thread that waits", any(looks), right=True)

@@ -14,7 +14,7 @@ import gc
 import inspect
 import sys
 import types
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias, cast
 
@@ -38,6 +38,7 @@ class Survey:
         main, coroutine: the task of an async workflow's function, and the coroutine that it runs.
         calls: for each task that has made calls, the number that it is in.
         threads: the ids of the workflow's threads.
+        started: the tasks that were created in the workflow or its steps.
         is_own: says whether a task with this context belongs to the workflow.
         awaits_call: says whether a task with this context is known to wait for a call that another task makes.
     """
@@ -46,6 +47,7 @@ class Survey:
     coroutine: object
     calls: Mapping[_Task, int]
     threads: list[int]
+    started: Iterable[_Task]
     is_own: Callable[[contextvars.Context], bool]
     awaits_call: Callable[[contextvars.Context], bool] = lambda _: False
 
@@ -114,7 +116,9 @@ class Survey:
     @functools.cached_property
     def _own(self) -> set[_Task]:
         """The tasks of an async workflow, but for those that the client has started for itself."""
-        tasks = () if self.main is None else asyncio.all_tasks(self.main.get_loop())
+        tasks = (
+            () if self.main is None else [each for each in {self.main, *self.calls, *self.started} if not each.done()]
+        )
         # A task that is in a call has no scope meanwhile, and its own frames may still have a time limit.
         return {task for task in tasks if task is self.main or task in self.calls or self._is_started_by_code(task)}
 

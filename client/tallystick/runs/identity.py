@@ -25,6 +25,7 @@ from tallystick._model.conversion import argument_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid, Reason
+from tallystick.runs.losses import SCALARS
 
 ONCE: Final = "once::"
 """The first part of the names of steps that happen once in an agent's life."""
@@ -54,7 +55,6 @@ LABEL_CHARS: Final = 60
 """Maximum length of the name of a step, `step(name=...)`."""
 
 _CLASSES: Final = 12
-_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _NAME_CHARS: Final = 200
 _VALUE_CHARS: Final = 40
 _LABEL: Final = re.compile(rf"[A-Za-z0-9._/@-]{{1,{LABEL_CHARS}}}")
@@ -170,7 +170,7 @@ def class_mark(kind: type) -> str:
 def classes_in(values: Iterable[Any]) -> str:
     """Return the marks of the classes in arguments that become JSON objects, or "" if there are too many to store."""
     kinds, seen, left = set[type](), dict[int, object](), list(values)
-    while level := {id(each): each for each in left if type(each) not in _SCALARS and id(each) not in seen}:
+    while level := {id(each): each for each in left if type(each) not in SCALARS and id(each) not in seen}:
         seen |= level
         left = []
         for kind, alike in itertools.groupby(level.values(), type):  # A list of messages needs one look at their class.

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Final, cast
+from weakref import WeakSet
 
 from tallystick._inspection.closures import has_other_closure
 from tallystick._inspection.stacks import calling_line
@@ -47,6 +48,7 @@ class Run:
         given_agent: the object that its function gets.
         effect_seed: distinguishes its steps from those with the same names in another store, or of a deleted agent.
         threads: the unfinished tasks of its pools, outside steps, each with the id of its thread; 0 before it has one.
+        tasks: those that the code of an async workflow has created.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class Run:
         self.loop: Final = asyncio.get_running_loop()
         self.submit: Final[Submit[JSON]] = submit or partial(asyncio.run_coroutine_threadsafe, loop=self.loop)
         self.threads: Final[dict[object, int]] = {}
+        self.tasks: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
         self.cancels: Final = ThreadCancels()
         self.has_ended = False
         self._is_async_workflow = bool(workflow) and submit is None

@@ -22,6 +22,7 @@ from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.forks import EndingForks
 from tallystick.runs.run import Run
 from tallystick.runs.threads import POOL_TASK
+from tallystick.workflows.loop_hooks import hook
 from tallystick.workflows.values import Suspended
 
 
@@ -56,6 +57,7 @@ class Code:
         if self.is_blocking:
             self.future = self._start_thread(function)
         else:
+            hook(self._run.loop)
             self.future = self.main = asyncio.create_task(self._awaited(function))
         self.future.add_done_callback(retrieve)
         return self.future
@@ -75,7 +77,7 @@ class Code:
     def survey(self) -> Survey:
         """Look at what the tasks and threads wait for. If that fails with this Python, the survey has none of them."""
         main, threads = (self.main, list(self._run.threads.values())) if assumptions.hold() else (None, [])
-        return Survey(main, self._coroutine, self._calls, threads, self._is_own, self._awaits_call)
+        return Survey(main, self._coroutine, self._calls, threads, self._run.tasks, self._is_own, self._awaits_call)
 
     def may_continue(self) -> bool:
         """Return False if surely no task or thread continues before a call returns."""

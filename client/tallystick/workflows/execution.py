@@ -50,7 +50,6 @@ from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.delays import Delays
 from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.hold import Hold
-from tallystick.workflows.loop_hooks import hook
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.saves import Saves
 from tallystick.workflows.step_output import StepOutput
@@ -371,8 +370,6 @@ class Execution:
         self.run.given_agent, self.run.effect_seed = agent, self._stored.token
         fill = scope.first_defaults
         function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict, fill=fill)
-        if self._blocking is None:
-            hook(self.run.loop)
         with scope.entered():
             code = self._code.start(function)
         self.cancellation.start(self._last_kept)

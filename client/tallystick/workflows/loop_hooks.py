@@ -28,8 +28,13 @@ def hook(loop: asyncio.AbstractEventLoop) -> None:
     plain_task, plain_job = loop.create_task, loop.run_in_executor
 
     def create_task(coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:
-        is_own = (scope := CURRENT.get()) is not None and scope.run.workflow and asyncio.iscoroutine(coro)
-        return plain_task(_WithoutExit(coro) if is_own else coro, **options)
+        scope = CURRENT.get() or (options.get("context") or {}).get(CURRENT.variable)
+        if scope is None or not (scope.run.workflow and asyncio.iscoroutine(coro)):
+            return plain_task(coro, **options)
+        task = plain_task(_WithoutExit(coro), **options)
+        if scope.run.loop is loop:
+            scope.run.tasks.add(task)
+        return task
 
     def run_in_executor(executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         # The job belongs to the step that the code has entered, and not to a graph's task inside that step.
