@@ -23,7 +23,7 @@ import itertools
 import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -154,6 +154,9 @@ class Control(Protocol):
 
     async def admit(self, call: Call) -> None:
         """Raise the run's cancel if it is due here, or came here earlier. Hold back a new call if the worker stops."""
+
+    def queueing(self, call: Call, lock: asyncio.Lock) -> AbstractAsyncContextManager[None]:
+        """Hold the lock of the state. The run can be suspended while a call waits for that."""
 
     async def resume_attempts(self, call: Call) -> int:
         """Wait for the rest of a pause that an earlier execution has stored, and return how many attempts failed."""

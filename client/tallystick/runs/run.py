@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Final, cast
 from weakref import WeakSet
@@ -137,7 +137,7 @@ class Run:
             pitfalls.used_agent_outside_steps(self._own_use)
 
         async def make(call: Call) -> JSON:
-            async with self._has_state if step.takes_state else nullcontext():
+            async with self._holding_state(call) if step.takes_state else nullcontext():
                 try:
                     if step.once_per:
                         return await self._once.make(call, step_call, invoke)
@@ -155,6 +155,10 @@ class Run:
             call = describe(caller, step_call)
             with self._comparing_closures(call, step.function):
                 return await replay.call(call, make)
+
+    def _holding_state(self, call: Call) -> AbstractAsyncContextManager[None]:
+        control = self.replay.control
+        return control.queueing(call, self._has_state) if control else self._has_state
 
     @contextmanager
     def _comparing_closures(self, call: Call, function: object) -> Iterator[None]:

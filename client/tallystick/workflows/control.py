@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from typing import Final
 from weakref import WeakSet
 
@@ -88,6 +88,16 @@ class WorkflowControl:
         await self._cancellation.admit(call)
         if not call.has_outcome:
             await self._suspension.before_making(call.caller.scope)
+
+    @asynccontextmanager
+    async def queueing(self, call: Call, lock: asyncio.Lock) -> AsyncGenerator[None]:
+        with self._suspension.queueing() if lock.locked() and not call.caller.scope.inside else nullcontext():
+            await lock.acquire()
+        try:
+            await self._suspension.check_not_over()
+            yield
+        finally:
+            lock.release()
 
     async def resume_attempts(self, call: Call) -> int:
         if not self._stored.has_run_before:

@@ -88,6 +88,7 @@ class Suspension:
         self._stored, self._code, self._lease = stored, code, lease
         self._patience_s, self._store, self._on_change = patience_s, store, on_change
         self._held = 0
+        self._queued = 0
         self._readers = 0
         self._inner_waits: set[Wait] = set()
         self._in_steps: dict[Scope, asyncio.Task[Any]] = {}
@@ -189,6 +190,17 @@ class Suspension:
                 self._held -= 1
         await self.check_not_over()
 
+    @contextmanager
+    def queueing(self) -> Iterator[None]:
+        """Within the block a call only waits for another one, so it doesn't keep the run on its worker."""
+        self._queued += 1
+        try:
+            self._changed()
+            yield
+        finally:
+            self._queued -= 1
+            self._changed()
+
     def count_call(self, scope: Scope, change: int) -> None:
         """Record that a call begins (1) or ends (-1). The run is not suspended during a call that doesn't wait."""
         if not scope.inside:
@@ -273,7 +285,7 @@ class Suspension:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         self._idle_timer, self._awake_looks = None, 0
-        is_idle = 0 < self.calls == self._held + len(self.waits) - len(self._inner_waits)
+        is_idle = 0 < self.calls - self._queued == self._held + len(self.waits) - len(self._inner_waits)
         if is_idle and self.suspending is None and not (self.over.done() or self._on_hold):
             self._idle_timer = self._loop.call_later(self._patience_s, self._begin_suspending)
         self._offer_place()

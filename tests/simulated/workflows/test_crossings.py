@@ -397,3 +397,22 @@ async def test_one_retry_reaches_the_children_that_are_awaited_in_sequence(clust
         await run.retry()
         assert await run.result() == [0, 1, 2]
     assert await never_awaited.status() == "failed"
+
+
+@simulated()
+async def test_a_step_that_waits_for_the_state_lets_a_long_pause_suspend_the_run(cluster, client):
+    @tallystick.step(backoff=lambda _: 100)
+    async def add(number, state):
+        happened.append(number)
+        if len(happened) == 1:
+            raise ConnectionError
+        state.setdefault("numbers", []).append(number)
+
+    @tallystick.workflow
+    async def adds(agent):
+        await asyncio.gather(add(1), add(2))
+
+    async with client.worker(adds):
+        await has_status(run := await client.agent("a").start(adds), "waiting")
+        await run.result()
+    assert (happened, await client.agent("a").get_state()) == ([1, 1, 2], {"numbers": [1, 2]})
