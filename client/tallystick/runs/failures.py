@@ -133,9 +133,14 @@ class Failures:
                 left += [each.__cause__, each.__context__]
 
 
-def is_own_cancel(error: BaseException) -> bool:
-    """Return whether an error is a `CancelledError`, although nobody has cancelled the current task."""
-    return isinstance(error, asyncio.CancelledError) and not ((task := asyncio.current_task()) and task.cancelling())
+def cancels_of_task() -> int:
+    """Return how often the current task has been cancelled. A failed `TaskGroup` can leave a cancel in that count."""
+    return task.cancelling() if (task := asyncio.current_task()) else 0
+
+
+def is_own_cancel(error: BaseException, cancels_before: int = 0) -> bool:
+    """Return whether an error is a `CancelledError`, although nobody has cancelled the current task since."""
+    return isinstance(error, asyncio.CancelledError) and cancels_of_task() <= cancels_before
 
 
 def _is_kill(error: BaseException) -> bool:

@@ -38,7 +38,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.contestants import Contestant, MadeCall, contestants_in, record_effect
 from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
-from tallystick.runs.failures import is_own_cancel
+from tallystick.runs.failures import cancels_of_task, is_own_cancel
 from tallystick.runs.former_calls import find_former
 from tallystick.runs.identity import ASK, ONCE, call_name, call_parts, classes_in, stored_label
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
@@ -482,13 +482,14 @@ class Replay:
             )
 
     async def _call_function(self, call: Call, inner: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
+        cancels = 0 if self.control else cancels_of_task()
         try:
             result = await (self.control.attempt(call, inner, function) if self.control else function())
         except Exception as error:
             call.to_forget = self.to_try_again(inner, error)
             raise
         except asyncio.CancelledError as error:
-            if not (self.control or call.has_lost) and is_own_cancel(error):
+            if not (self.control or call.has_lost) and is_own_cancel(error, cancels):
                 call.has_raised_cancel, call.to_forget = True, self.to_try_again(inner, error)
             raise
         self.warn_if_past_cancel(inner)

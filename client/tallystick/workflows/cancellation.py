@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.failures import cancels_of_task
 from tallystick.runs.identity import CHILD
 from tallystick.runs.notes import CANCELLED, DIVERGED, Note
 from tallystick.runs.pitfalls import warn_once
@@ -130,7 +131,7 @@ class Cancellation:
         if self._code.is_blocking or call.caller.is_thread:
             self._tasks[call.name] = POOL_TASK.get()
         if not inside:
-            self._open[call.key] = _cancels_of_task()
+            self._open[call.key] = cancels_of_task()
         if call.name == self._last_kept:
             self._last_kept = ""
 
@@ -261,7 +262,7 @@ class Cancellation:
         """
         if call.key not in self._open:
             return
-        is_left = self._code.main is asyncio.current_task() and _cancels_of_task() > self._open[call.key]
+        is_left = self._code.main is asyncio.current_task() and cancels_of_task() > self._open[call.key]
         if self.is_delivered:
             self._add_note(_ENDED, call.key)
         elif is_left and not self._suspension.over.done():
@@ -269,7 +270,7 @@ class Cancellation:
 
     def note_if_own(self, call: Call, error: BaseException) -> None:
         """Remember a `CancelledError` of a step that nobody has cancelled. A replay must not put the cancel there."""
-        is_cancelled = _cancels_of_task() > self._open.get(call.key, 0)
+        is_cancelled = cancels_of_task() > self._open.get(call.key, 0)
         is_over = call.key in self._reached or self._suspension.over.done()
         if not (is_cancelled or is_over or call.has_lost or call.caller.scope.inside):
             self._raised_by(call, error, self._scope.run.replay.notes.add(CANCELLED, _own_key(call), {}))
@@ -422,10 +423,6 @@ class Cancellation:
             "place where it had been, so its cleanup may differ. Either its code has changed, or it waits for "
             "something outside steps: put slow work into steps, and use agent.sleep for timers"
         )
-
-
-def _cancels_of_task() -> int:
-    return task.cancelling() if (task := asyncio.current_task()) else 0
 
 
 def _own_key(call: Call) -> str:

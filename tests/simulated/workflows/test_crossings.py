@@ -416,3 +416,24 @@ async def test_a_step_that_waits_for_the_state_lets_a_long_pause_suspend_the_run
         await has_status(run := await client.agent("a").start(adds), "waiting")
         await run.result()
     assert (happened, await client.agent("a").get_state()) == ([1, 1, 2], {"numbers": [1, 2]})
+
+
+@simulated()
+async def test_a_plain_run_remembers_a_step_s_own_cancel_after_a_failed_task_group(cluster, client):
+    @tallystick.step
+    async def stray():
+        happened.append("stray")
+        raise asyncio.CancelledError
+
+    async def body(agent):
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(use_provider(0))
+        with suppress(asyncio.CancelledError):
+            await stray()
+        await use_provider(1)
+
+    for _ in range(2):
+        with pytest.raises(ConnectionError):
+            await asyncio.create_task(client.agent("a").run(body))
+    assert happened.count("stray") == 1
