@@ -448,7 +448,9 @@ class Replay:
             nonlocal changes
             filled: dict[str, object] = {EFFECT_KEY: effect_key} if step.takes_key else {}
             if has_state:
-                state = StepState(await self.log.state(), step.types, self._spare_copies)
+                fill = partial(scope.first_defaults, call.name, counts=False)
+                state = StepState(await self.log.state(), step.types, self._spare_copies, fill)
+                await self.notes.write()
                 filled[STATE] = state.value
             inner = Scope(scope.run, call.name, call.caller, has_state=has_state or scope.has_state)
             inner.attempt = call.attempts = call.attempts + 1

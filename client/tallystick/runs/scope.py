@@ -121,7 +121,7 @@ class Scope:
     def first_defaults(self, what: JSON, value: object, stored: Any, *, counts: bool = True) -> tuple[Any, bool]:
         """Return the JSON of `value` with the defaults that the first execution made, and whether `value` has those.
 
-        `what` says which argument, message or answer it is. With `counts`, each use of it stands for another one.
+        `what` says which argument, message, answer or state it is. With `counts`, each use stands for another one.
         """
         if not any(made_defaults(value, without_shape(stored))):
             return stored, True

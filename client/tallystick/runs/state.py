@@ -19,7 +19,6 @@ from tallystick.errors import Invalid, Reason
 from tallystick.history.diff import canonical, diff, same
 from tallystick.history.diff_operations import MUTATION_OPERATIONS, cost_bytes, operations
 from tallystick.runs.json_conversion import Types
-from tallystick.runs.shapes import made_defaults
 from tallystick.runs.step_function import STATE as STATE
 from tallystick.schemas.pydantic_models import Model
 from tallystick.schemas.unknown_fields import keep_unknown_fields, keep_unread_fields
@@ -57,15 +56,25 @@ class StepState:
 
     Args:
         spare: one dict for all steps of a run, in which each leaves copies for the next.
+        fill: `Scope.first_defaults` for this call, so that all its attempts get the same values from factories.
 
     Raises:
         Invalid: the state does not fit the annotation.
     """
 
-    def __init__(self, stored: JSON, types: Types, spare: SpareCopies | None = None) -> None:
+    def __init__(
+        self,
+        stored: JSON,
+        types: Types,
+        spare: SpareCopies | None = None,
+        fill: Callable[[object, JSON], tuple[JSON, bool]] | None = None,
+    ) -> None:
         self._stored, self._types = stored, types
         self._copy = _StateCopy(stored, {} if spare is None else spare, types) if types.is_json(STATE) else None
-        self.value: Final = self._copy.value if self._copy else _typed(stored, types)
+        value = self._copy.value if self._copy else _typed(stored, types)
+        filled, is_same = fill(value, stored) if fill and not self._copy else (stored, True)
+        self._has_new_defaults = filled is not stored
+        self.value: Final = value if is_same else _typed(filled, types)
         self._before = stored if self._copy else to_json(self.value)
 
     def operations(self, guard: Guard | None = None) -> list[Operation]:
@@ -79,7 +88,7 @@ class StepState:
 
     def _typed_json(self, guard: Guard | None) -> JSON:
         after = to_json(self.value)
-        if same(self._before, after) and (after == self._stored or not any(made_defaults(self.value, self._stored))):
+        if same(self._before, after) and (after == self._stored or not self._has_new_defaults):
             return self._stored
         self._types.log_loss(STATE, self.value, after, _REMEDY, must_fit=True)
         self._types.log_gained_nulls(STATE, self.value, after)

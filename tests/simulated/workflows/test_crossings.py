@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import math
 import signal
 import sys
+import uuid
 from contextlib import suppress
 
 import pytest
@@ -437,3 +439,25 @@ async def test_a_plain_run_remembers_a_step_s_own_cancel_after_a_failed_task_gro
         with pytest.raises(ConnectionError):
             await asyncio.create_task(client.agent("a").run(body))
     assert happened.count("stray") == 1
+
+
+@dataclasses.dataclass
+class Basket:
+    id: str = dataclasses.field(default_factory=lambda: uuid.uuid4().hex)
+
+
+@simulated()
+async def test_all_attempts_at_a_step_get_the_same_default_in_the_state(cluster, client):
+    @tallystick.step(attempts=2)
+    async def register(state: Basket):
+        happened.append(state.id)
+        if len(happened) < 3:
+            raise ConnectionError
+
+    async def body(agent):
+        await register()
+
+    with pytest.raises(ConnectionError):
+        await client.agent("a").run(body)
+    await client.agent("a").run(body)
+    assert happened == [(await client.agent("a").get_state())["id"]] * 3
