@@ -19,6 +19,7 @@ from tests.cluster.harness.cluster import Cluster
 from tests.cluster.harness.contexts import LOCAL, QUORUM, WAIT_S, calling, kill_worker, worker_pid
 from tests.cluster.harness.members import wait_version
 from tests.cluster.harness.raw_grpc import refusal
+from tests.wait import until
 
 KILLER = bytes.fromhex("0103080001010161ffffffff0f08010161017e08010161017e00")
 """26 bytes that end a process which applies them."""
@@ -111,6 +112,20 @@ async def test_a_document_larger_than_a_part_comes_in_parts(one: Cluster) -> Non
             assert len(late.replica.content()) == 6
             assert len([each for each in late.seen if each.WhichOneof("body") == "part"]) >= 4
             assert [edit.actor for edit in part.edits] == ["ann"] * len(part.edits)
+
+
+async def test_a_cancelled_stream_leaves_no_subscriber(one: Cluster) -> None:
+    async with calling(one, "a", "a-cancelled-stream") as ann:
+
+        async def has_none():
+            request = context_pb2.DescribeContextRequest(context=ann.context)
+            return (await ann.stub.DescribeContext(request, timeout=WAIT_S)).subscribers == 0
+
+        for _ in range(10):
+            async with ann.stream() as stream:
+                await stream.until("part")
+                assert not await has_none()
+        await until(has_none, "the subscribers are gone")
 
 
 async def test_presence_is_told_and_gone_with_its_stream(one: Cluster) -> None:

@@ -111,8 +111,10 @@ class SyncStream:
         finally:
             for task in tasks:
                 task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-            self.close()
+            try:
+                await asyncio.gather(*tasks, return_exceptions=True)
+            finally:  # gRPC cancels the wait if the client has cancelled its call
+                self.close()
 
     def close(self) -> None:
         """Unsubscribe and release the writer ids."""
