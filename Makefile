@@ -38,7 +38,7 @@ test: setup   ## the quick tests, and a few on real nodes; needs only Python; ON
 ifdef ONLY
 	$(SUBJECTS)
 else
-	$(BIN)/python -m pytest -m 'not slow and not long' tests/cluster/smoke tests/unit tests/simulated tests/property
+	$(BIN)/python -m pytest -m 'not slow and not long' tests/cluster/smoke tests/unit tests/simulated/runs tests/simulated/workflows tests/property
 endif
 
 test-all: setup   ## the quick and the slow tests

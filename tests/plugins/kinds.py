@@ -8,6 +8,7 @@ from pathlib import PurePosixPath
 import pytest
 
 _WITH_PROCESSES = ("chaos", "cluster", "console", "deploy", "image", "integrations", "power")
+_QUICK_SIMULATED = ("tests/simulated/runs/", "tests/simulated/workflows/")
 
 
 def has_processes(test_id):
@@ -26,7 +27,8 @@ def pytest_collection_modifyitems(items):
     _keep_cases(items, "long")
     _keep_cases(items, "slow")
     for item in items:
-        if item.get_closest_marker("root"):
+        is_simulated = item.nodeid.startswith("tests/simulated/")
+        if item.get_closest_marker("root") or (is_simulated and not item.nodeid.startswith(_QUICK_SIMULATED)):
             item.add_marker(pytest.mark.slow)
         if not has_processes(item.nodeid):
             continue
