@@ -1,4 +1,4 @@
-"""Decides whether an agent is idle, so that it can be deleted without taking anything from work that goes on."""
+"""Decides whether an agent is idle, so that it can be deleted without taking anything from unfinished work."""
 
 from __future__ import annotations
 
