@@ -115,3 +115,31 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has access rules, but does not enforce them: {{ $labels.mode }}."
+
+      # Every node reports all runs, but a node that is cut off reports old ones. So these rules ask the leader.
+      - alert: TallystickBacklogOld
+        expr: >-
+          max by (job, namespace, workflow)
+          (tallystick_oldest_ready_run_seconds and on (job, instance) tallystick_is_leader == 1) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Runs of {{ $labels.workflow }} in {{ $labels.namespace }} wait over 5 minutes for a worker."
+
+      - alert: TallystickNoWorker
+        expr: >-
+          max by (job, namespace, workflow) (tallystick_ready_runs and on (job, instance) tallystick_is_leader == 1) > 0
+          and sum by (job, namespace, workflow) (tallystick_workers) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No worker takes the runs of {{ $labels.workflow }} in {{ $labels.namespace }}."
+
+      - alert: TallystickRunsFailing
+        expr: >-
+          sum by (job, namespace, workflow) (rate(tallystick_ended_runs_total{status="failed"}[15m]))
+          / sum by (job, namespace, workflow) (rate(tallystick_ended_runs_total[15m])) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over 10% of the runs of {{ $labels.workflow }} in {{ $labels.namespace }} fail."

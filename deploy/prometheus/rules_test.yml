@@ -231,3 +231,44 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a, severity: warning, mode: log}
             exp_annotations: {summary: "a has access rules, but does not enforce them: log."}
+
+  - name: only the leader's backlog raises alerts, and the workers of all nodes count
+    interval: 1m
+    input_series:
+      - {series: 'tallystick_is_leader{instance="a"}', values: '1x20'}
+      - {series: 'tallystick_is_leader{instance="b"}', values: '0x20'}
+      - {series: 'tallystick_oldest_ready_run_seconds{instance="a", namespace="n", workflow="busy"}', values: '0+60x20'}
+      - {series: 'tallystick_oldest_ready_run_seconds{instance="a", namespace="n", workflow="idle"}', values: '0x20'}
+      - {series: 'tallystick_oldest_ready_run_seconds{instance="b", namespace="n", workflow="idle"}', values: '0+60x20'}
+      - {series: 'tallystick_ready_runs{instance="a", namespace="n", workflow="busy"}', values: '9x20'}
+      - {series: 'tallystick_ready_runs{instance="a", namespace="n", workflow="idle"}', values: '0x20'}
+      - {series: 'tallystick_ready_runs{instance="a", namespace="n", workflow="lonely"}', values: '1x20'}
+      - {series: 'tallystick_workers{instance="a", namespace="n", workflow="busy"}', values: '0x20'}
+      - {series: 'tallystick_workers{instance="b", namespace="n", workflow="busy"}', values: '1x20'}
+      - {series: 'tallystick_workers{instance="a", namespace="n", workflow="idle"}', values: '0x20'}
+      - {series: 'tallystick_workers{instance="a", namespace="n", workflow="lonely"}', values: '0x20'}
+    alert_rule_test:
+      - alertname: TallystickBacklogOld
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {namespace: "n", workflow: busy, severity: warning}
+            exp_annotations: {summary: "Runs of busy in n wait over 5 minutes for a worker."}
+      - alertname: TallystickNoWorker
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {namespace: "n", workflow: lonely, severity: critical}
+            exp_annotations: {summary: "No worker takes the runs of lonely in n."}
+
+  - name: only a large share of failed runs raises an alert
+    interval: 1m
+    input_series:
+      - {series: 'tallystick_ended_runs_total{namespace="n", workflow="bad", status="failed"}', values: '0+2x20'}
+      - {series: 'tallystick_ended_runs_total{namespace="n", workflow="bad", status="done"}', values: '0+8x20'}
+      - {series: 'tallystick_ended_runs_total{namespace="n", workflow="good", status="failed"}', values: '0+2x20'}
+      - {series: 'tallystick_ended_runs_total{namespace="n", workflow="good", status="done"}', values: '0+98x20'}
+    alert_rule_test:
+      - alertname: TallystickRunsFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {namespace: "n", workflow: bad, severity: warning}
+            exp_annotations: {summary: "Over 10% of the runs of bad in n fail."}

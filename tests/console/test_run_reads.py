@@ -14,7 +14,8 @@ from tallystick_node.console.agent import runs
 from tallystick_node.console.agent.conversation import groups_of, plain_conversation
 from tallystick_node.console.agent.log_reads import read_head
 from tallystick_node.console.agent.run_card import step_lane
-from tallystick_node.console.overview_runs import read_work
+from tallystick_node.console.overview_runs import read_backlog
+from tallystick_node.console.run_search import Filters, RunSearch, kind_of
 from tallystick_node.console.workflows import Output, follow_output, read_details
 from tests.console import demo_runs
 from tests.console.harness import simulate
@@ -162,7 +163,7 @@ def test_the_run_in_progress_is_found_behind_a_long_queue_and_only_its_newest_st
     simulate(scenario)
 
 
-def test_the_overview_has_failed_and_queued_runs_schedules_and_workflows_without_a_worker():
+def test_searches_and_the_backlog_keep_to_their_filters_and_to_the_readable_agents():
     async def scenario(cluster):
         async with cluster.connect() as client:
             async with client.worker(job):
@@ -175,16 +176,30 @@ def test_the_overview_has_failed_and_queued_runs_schedules_and_workflows_without
             assert runs.current((await doing_of(client.agent("a"))).runs).key == "bad"
 
             await client.agent("b/1").start("lonely")
-            schedule = await client.agent("b/2").schedule("daily", "report", cron="@daily")
+            await client.agent("c").start("lonely")
             await asyncio.sleep(10)
-            found = await read_work(client, ["*"], schedule.due)
-            assert (found.counts, found.schedules) == ("1 failed, 2 queued.", [schedule])
-            assert [each.partition(",")[0] for each in found.unserved] == ["No worker takes the workflow lonely"]
-            found = await read_work(client, ["b/*", "b/1"], schedule.due + timedelta(minutes=1))
-            assert (found.counts, len(found.unserved)) == ("1 queued.", 2)
-            assert "it has 1 run ready" in found.unserved[0]
+            for patterns, ready in ((["*"], [2]), (["b/*", "c"], [2]), (["b/1"], [1]), (["a", "b"], [])):
+                assert [each.ready for each in (await read_backlog(client, patterns)).backlogs] == ready
+
+            search = RunSearch(client)
+            for filters, patterns, agents in (
+                (Filters(), ["a", "b/*"], ["b/1", "a", "a"]),
+                (Filters(status="ready"), ["*"], ["c", "b/1"]),
+                (Filters(prefix="b"), ["a", "b/*"], ["b/1"]),
+                (Filters(agent="c"), ["b/*"], []),
+                (Filters(error="negative", since="1h"), ["*"], ["a"]),
+                (Filters(error="other"), ["*"], []),
+                (Filters(since="5s"), ["*"], []),
+                (Filters(until="5s", workflow="later"), ["*"], ["a"]),
+            ):
+                assert [run.agent for run in (await search.find(filters, patterns)).runs] == agents, filters
 
     simulate(scenario)
+
+
+def test_errors_that_differ_only_in_numbers_and_ids_are_of_one_kind():
+    assert kind_of("S3Error: request req_8f-ab took 12 s\nmore") == "S3Error: request # took # s"
+    assert kind_of("KeyError: 'a'") != kind_of("KeyError: 'b'")
 
 
 def test_output_drops_the_text_of_a_repeated_step_and_keeps_only_its_end(monkeypatch):

@@ -99,6 +99,7 @@ def test_output_appears_as_it_is_written_and_a_run_gets_a_message_is_retried_and
     assert (handle.info().retries, handle.status()) == (1, "cancelled")
 
 
+@pytest.mark.long
 def test_the_overview_leads_to_failed_runs_and_names_schedules_and_missing_workers(tab, client):
     client.agent("waits").start("lonely")
     client.agent("reporter").schedule("morning", "report", cron="0 7 1 1 *")
@@ -106,11 +107,11 @@ def test_the_overview_leads_to_failed_runs_and_names_schedules_and_missing_worke
     with client.worker(echo), pytest.raises(ValueError, match="img"):
         client.agent("broken").start(echo, "").result()
     page = tab.open(overview_path(client.namespace))
-    for words in ("1 failed, 1 queued.", f"ValueError: {HOSTILE_SHOWN}", "the workflow lonely, although it has 1 run"):
-        expect(region(page, "Runs")).to_contain_text(words)
+    expect(region(page, "Backlog")).to_contain_text("No worker takes this.")
     expect(region(page, "Schedules")).to_contain_text("morning: 0 7 1 1 * (UTC)")
     tab.screenshots("overview-runs")
-    region(page, "Runs").get_by_role("link", name="broken").click()
+    page.get_by_role("link", name=f"ValueError: {HOSTILE_SHOWN}").click()
+    region(page, "Matching runs").get_by_role("link", name="broken").click()
     expect(button(page, "Retry")).to_be_visible()
 
 

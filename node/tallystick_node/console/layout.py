@@ -14,17 +14,19 @@ from tallystick_node.console.clients import Clients
 from tallystick_node.console.context.page import context_page
 from tallystick_node.console.formats import line
 from tallystick_node.console.overview import overview_page
+from tallystick_node.console.runs_page import RunsPage
 from tallystick_node.console.view import Settings, View
 from tallystick_node.console.widgets import Notice
 
 _FOCUS_PAGE: Final = "Vue.nextTick(() => document.querySelector('.ts-page')?.focus({preventScroll: true}))"
 
-_PAGES: Final[Mapping[str, Callable[[View], None]]] = {
+_PAGES: Final[Mapping[str, Callable[[View], object]]] = {
     paths.OVERVIEW: overview_page,
+    paths.RUNS: RunsPage,
     paths.AGENT: agent_page,
     paths.CONTEXT: context_page,
 }
-"""Each page is a plain function that draws at once, and reads in `View.keep`."""
+"""Each page draws at once, and reads in `View.keep`."""
 
 ICON: Final = (
     '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 32 32"><rect width="32" height="32" rx="7" fill="#2b5fc7"/>'
@@ -49,15 +51,16 @@ async def draw_layout(clients: Clients, settings: Settings) -> None:
         return
     with ui.element("header").classes("ts-header"):
         trail = ui.element("nav").classes("ts-trail").props('aria-label="Location"')
+        links = ui.element().classes("text-no-wrap")
         if settings.read_only:
             ui.label("Read-only").classes("ts-tag")
         _theme_button()
     first: list[View] = []
 
-    def route(page: Callable[[View], None]) -> Callable[[PageArguments], None]:
+    def route(page: Callable[[View], object]) -> Callable[[PageArguments], None]:
         def draw(arguments: PageArguments) -> None:
             view = View(clients, settings, arguments)
-            _draw_trail(trail, view)
+            _draw_trail(trail, links, view)
             with view.root:
                 page(view)
             view.root.props("tabindex=-1")
@@ -73,13 +76,15 @@ async def draw_layout(clients: Clients, settings: Settings) -> None:
         await first[0].wait_for_reads(limits.FIRST_READS_S)
 
 
-def _draw_trail(trail: ui.element, view: View) -> None:
+def _draw_trail(trail: ui.element, links: ui.element, view: View) -> None:
     name = view.query.get("name", "")
     with trail.clear():
         ui.link("Tallystick", paths.overview_path(view.namespace)).classes("ts-brand")
         ui.link(line(view.namespace), paths.overview_path(view.namespace))
         if name:
             ui.label(line(name))
+    with links.clear():
+        ui.link("All runs", paths.runs_path(view.namespace))
     ui.page_title(" · ".join(line(part) for part in (name, view.namespace, "Tallystick") if part))
 
 

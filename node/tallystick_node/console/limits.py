@@ -122,13 +122,22 @@ EARLIER_PAGES: Final = 1000
 """Pages of agents that "Previous" goes back through; before them it goes to the first."""
 
 OVERVIEW_RUNS: Final = 5
-"""Failed, queued and active runs, schedules, and workflows without a worker that the overview shows, of each."""
+"""Groups of failures, workflows, workers and schedules that a card of the overview shows at once."""
+
+LISTED_RUNS: Final = 25
+"""Runs that the page of runs shows at once."""
+
+FAILURE_GROUPS: Final = 20
+"""Groups of failures on that page: the largest."""
+
+USAGE_REST: Final = 20
+"""The overview sums the usage of a day again after this many times as long as the last sum took."""
 
 OVERVIEW_GRANTS: Final = 8
 """Names and prefixes in the console's grants whose runs and schedules the overview reads."""
 
 COUNTED_RUNS: Final = 1000
-"""Failed, queued and active runs, and schedules, that the overview reads, of each."""
+"""Runs that one search finds, and schedules that the overview reads."""
 
 QUESTIONS: Final = 10
 """Open questions in the overview: the oldest."""

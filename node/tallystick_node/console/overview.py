@@ -30,9 +30,20 @@ from tallystick_node.console import limits, paths
 from tallystick_node.console.actions import answer_button
 from tallystick_node.console.clients import first_items
 from tallystick_node.console.formats import STOP_REASONS, ago, clock, count, holder, line, size
-from tallystick_node.console.overview_runs import WorkCards
+from tallystick_node.console.overview_runs import Fleet, draw_schedules
 from tallystick_node.console.view import View
-from tallystick_node.console.widgets import JsonValue, KeyedRows, Notice, card, link, muted, search_field, text, title
+from tallystick_node.console.widgets import (
+    JsonValue,
+    KeyedRows,
+    Notice,
+    Tile,
+    card,
+    link,
+    muted,
+    search_field,
+    text,
+    title,
+)
 
 _MEANINGS: Final = {
     Activity.WAITING: "for a person",
@@ -81,16 +92,17 @@ _UNKNOWN: Final = {"lag": "–", "rate": "–", "used": "–", "free": ""}  # no
 def overview_page(view: View) -> None:
     """Draw the overview of `view.namespace`. Each part reads by itself, so one that is denied stops no other."""
     _draw_namespaces(view)
+    fleet = Fleet(view)
     with ui.element().classes("ts-columns ts-overview"):
         with ui.element().classes("ts-stack"):
-            questions, work, agents = _QuestionsCard(view), WorkCards(view), _AgentsCard(view)
+            questions, agents = _QuestionsCard(view, fleet.questions), _AgentsCard(view)
         with ui.element().classes("ts-stack"):
-            work.draw_schedules()
+            draw_schedules(view)
             contexts = _ContextsCard(view)
             _draw_nodes(view)
 
     def on_event(_: object) -> None:
-        for part in (questions, work, agents, contexts):
+        for part in (questions, fleet, agents, contexts):
             part.job.soon()
 
     view.watch(on_event)
@@ -137,10 +149,11 @@ def _draw_others(names: list[str], *, has_more: bool) -> None:
 class _QuestionsCard:
     """The oldest open questions, each with its button."""
 
-    def __init__(self, view: View) -> None:
-        self._view = view
+    def __init__(self, view: View, tile: Tile) -> None:
+        self._view, self._tile = view, tile
         self._ages: dict[tuple[str, str], ui.label] = {}
         with card("Open questions") as self._card:
+            ui.link_target("questions")
             self.job = view.keep(self._read, every_s=limits.QUIET_S)
             self._rows = KeyedRows(self._draw)
             self._remark = muted("Loading…").classes("ts-remark")
@@ -158,6 +171,8 @@ class _QuestionsCard:
             else "No agent waits for an answer."
         )
         self._remark.visible = has_more or not questions
+        remark = f"the oldest asked {ago(questions[0].asked)}" if questions else "waiting for an answer"
+        self._tile.show(len(questions), remark, "warn", has_more=has_more)
         self._card.classes(**{"add" if questions else "remove": "ts-asks"})
 
     def _draw(self, question: Question) -> None:

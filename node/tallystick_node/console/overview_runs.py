@@ -1,146 +1,208 @@
-"""The part of the overview about workflows: those without a worker, runs that have failed or not ended, schedules."""
+"""The part of the overview about workflows: failures, the backlog, workers, usage and schedules."""
 
 from __future__ import annotations
 
+import time
 from collections import Counter
-from collections.abc import Hashable
-from dataclasses import dataclass
-from datetime import UTC, datetime
-from typing import Final
+from collections.abc import Mapping, Sequence
+from typing import Final, cast
 
 from nicegui import ui
 
-from tallystick import Client, RunInfo, ScheduleInfo
+from tallystick import Client, ScheduleInfo, WorkerInfo
+from tallystick._model.json import decode
 from tallystick._rpc.call_limits import UNSERVED_S
-from tallystick_node.console import formats, limits, paths, rights
+from tallystick.v1 import workflow_pb2 as pb
+from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.clients import first_items, unless_too_old
+from tallystick_node.console.run_search import Filters, RunSearch
+from tallystick_node.console.runs_page import FailuresCard
 from tallystick_node.console.view import View
-from tallystick_node.console.widgets import KeyedRows, card, link, muted, status_tag, text
-from tallystick_node.console.workflows import IN_PROGRESS, list_runs, read_details
+from tallystick_node.console.widgets import KeyedRows, Tile, card, link, muted, paged_rows, tag, text
+from tallystick_node.console.workflows import list_runs, prefix_and_agent, store_of
 
-_GROUPS: Final = {"failed": ("failed",), "in progress": IN_PROGRESS, "queued": ("queued",)}
+_FAILED: Final = Filters(status="failed", since="24h")
+_DAY_MS: Final = 86_400_000
+_TOO_OLD: Final = "needs newer nodes"
+_PAUSED: Final = "The store was restored, and starts no run until you call `tallystick run resume`."
+_CAUSES: Final = {
+    pb.TAKERS_NONE: "No worker takes this. Start one with `tallystick work`.",
+    pb.TAKERS_SOME: "All its workers are busy. Add a worker, or raise their concurrency.",
+}
 
 
-@dataclass(frozen=True, slots=True)
-class Work:
-    """The workflows of a namespace.
+async def read_backlog(client: Client, patterns: Sequence[str]) -> pb.GetBacklogResponse:
+    """Return the backlog of the agents that match patterns which don't overlap. The oldest workflow comes first."""
+    answers, merged = [], dict[str, pb.Backlog]()
+    for prefix, agent in map(prefix_and_agent, patterns):
+        request = pb.GetBacklogRequest(namespace=client.namespace, prefix=prefix, agent=agent)
+        answers.append(await store_of(client).read(lambda stub: stub.GetBacklog, request))
+    for each in sorted((each for answer in answers for each in answer.backlogs), key=lambda each: -each.age_ms):
+        if merged.setdefault(each.workflow, each) is not each:
+            merged[each.workflow].ready += each.ready
+    held, is_paused = sum(each.held for each in answers), any(each.is_paused for each in answers)
+    return pb.GetBacklogResponse(backlogs=merged.values(), held=held, is_paused=is_paused)
+
+
+class Fleet:
+    """The tiles and cards at the top of the overview. They stay hidden in a namespace that has no workflows.
 
     Attributes:
-        counts: says how many runs each group has.
-        runs: the newest of each group.
-        unserved: a sentence for each workflow that no worker takes.
-    """
-
-    counts: str
-    runs: list[RunInfo]
-    unserved: list[str]
-    schedules: list[ScheduleInfo]
-
-
-async def read_work(client: Client, patterns: list[str], now: datetime) -> Work:
-    """Return the runs and schedules of the agents that match a pattern of the access rules."""
-    counts, shown, waiting = list[str](), list[RunInfo](), Counter[str]()
-    for group, statuses in _GROUPS.items():
-        listings = [await list_runs(client, each, limits.COUNTED_RUNS, statuses) for each in patterns]
-        runs = {(run.agent, run.id): run for each in listings for run in each.runs}
-        if runs:
-            counts.append(f"{'at least ' * any(each.has_more for each in listings)}{len(runs):,} {group}")
-        shown += sorted(runs.values(), key=lambda run: run.created, reverse=True)[: limits.OVERVIEW_RUNS]
-        waiting.update(
-            {name: max(each.unserved[name] for each in listings) for one in listings for name in one.unserved}
-        )
-    schedules = await _read_schedules(client, patterns)
-    late = {each.workflow for each in schedules if (now - each.due).total_seconds() > UNSERVED_S}
-    unserved = [
-        f"No worker takes the workflow {name}, although "
-        + (f"it has {formats.count(waiting[name], 'run')} ready" if waiting[name] else "a schedule is due")
-        + ". Start a worker with `tallystick work`, or add one if all are busy."
-        for name in sorted({*waiting, *late})[: limits.OVERVIEW_RUNS]
-    ]
-    return Work(formats.sentence(", ".join(counts)), shown, unserved, schedules)
-
-
-async def _read_schedules(client: Client, patterns: list[str]) -> list[ScheduleInfo]:
-    found: set[ScheduleInfo] = set()
-    for prefix in (each[:-1] for each in patterns if each.endswith("*")):
-        with unless_too_old():
-            found.update((await first_items(client.schedules(prefix=prefix), limits.COUNTED_RUNS))[0])
-    return sorted(found, key=lambda each: (each.due, each.agent, each.name))
-
-
-class WorkCards:
-    """Draws a card for the runs into the present container, and one for the schedules on request.
-
-    Each is hidden while it is empty, since many namespaces have no workflows.
+        questions: the tile that the card of the open questions fills.
     """
 
     def __init__(self, view: View) -> None:
-        self._view = view
-        self._errors: dict[Hashable, str] = {}
-        with card("Runs") as self._card:
-            self.job = view.keep(self._read, every_s=limits.SLOW_REFRESH_S)
-            self._unserved: KeyedRows[str] = KeyedRows(lambda words: text(words).classes("ts-why ts-warn"))
-            self._counts = muted("")
-            self._runs = KeyedRows(self._draw_row)
-        self._card.visible = False
+        self._view, self._search = view, RunSearch(view.client)
+        self._usage_due_s = 0.0
+        with ui.element().classes("ts-stack ts-overview") as self._box:
+            self.job = view.keep(self._read_runs, every_s=limits.SLOW_REFRESH_S)
+            with ui.element("nav").classes("ts-tiles").props('aria-label="Summary"'):
+                self._failed = Tile("Failed", paths.runs_path(view.namespace, **_FAILED._asdict()))
+                self._held = Tile("Held", paths.runs_path(view.namespace, status="held"))
+                self._ready = Tile("Backlog", paths.runs_path(view.namespace, status="ready"))
+                self._alive, self.questions = Tile("Workers", "#workers"), Tile("Questions", "#questions")
+            self._paused = text(_PAUSED).classes("ts-why ts-warn")
+            with ui.element().classes("ts-columns ts-fleet"):
+                with ui.element().classes("ts-stack"):
+                    name = "Failures in the last 24 hours"
+                    self._failures = FailuresCard(view, name, limits.OVERVIEW_RUNS, self.job.again)
+                    with card("Backlog") as self._backlog_card:
+                        self._backlogs = paged_rows("backlogs", limits.OVERVIEW_RUNS, self._draw_backlog)
+                        self._no_backlog = muted("No run waits for a worker.")
+                with ui.element().classes("ts-stack"):
+                    self._draw_usage_and_workers()
+        for each in (self._box, self._paused, self._backlog_card, self._usage_card, self._workers_card):
+            each.visible = False
 
-    def draw_schedules(self) -> None:
-        """Draw the card of the schedules."""
-        with card("Schedules") as self._schedules_card:
-            self._schedules = KeyedRows(self._draw_row)
-            self._more = muted(f"These are the next {limits.OVERVIEW_RUNS}. `tallystick run schedules` lists all.")
-        self._schedules_card.visible = False
+    def _draw_usage_and_workers(self) -> None:
+        with card("Usage in the last 24 hours") as self._usage_card:
+            self._view.keep(self._read_usage, every_s=limits.SLOW_REFRESH_S)
+            self._totals = KeyedRows(_draw_totals)
+            self._usage = paged_rows("usage", limits.OVERVIEW_RUNS, self._draw_usage)
+            self._usage_note = muted("").classes("ts-small")
+        with card("Workers") as self._workers_card:
+            ui.link_target("workers")
+            self._view.keep(self._read_workers, every_s=limits.SLOW_REFRESH_S)
+            self._workers = paged_rows("workers", limits.OVERVIEW_RUNS, _draw_worker)
+            self._no_workers = muted("No worker is connected. Start one with `tallystick work`.")
 
-    async def _read(self) -> None:
-        view = self._view
-        patterns = rights.agent_patterns(await view.caller(), "read", view.namespace)
-        work = await read_work(
-            view.client, ["*"] if "*" in patterns else patterns[: limits.OVERVIEW_GRANTS], datetime.now(UTC)
-        )
-        failed = {(run.agent, run.id, run.ended): run for run in work.runs if run.status == "failed"}
-        self._errors = {
-            key: self._errors.get(key) or (await read_details(view.client, run.agent, run.id)).error
-            for key, run in failed.items()
-        }
-        self._unserved.show({words: words for words in work.unserved})
-        self._counts.text = work.counts
-        self._runs.show({(run.agent, run.id): self._run_row(run) for run in work.runs})
-        self._card.visible = bool(work.runs or work.unserved)
-        next_ones = work.schedules[: limits.OVERVIEW_RUNS]
-        self._schedules.show({(each.agent, each.name): _schedule_row(each) for each in next_ones})
-        self._more.visible = len(work.schedules) > len(next_ones)
-        self._schedules_card.visible = bool(next_ones)
+    async def _read_runs(self) -> None:
+        view, backlog = self._view, None
+        patterns = await view.patterns("read")
+        failed = await self._search.find(_FAILED, patterns)
+        self._failed.show(len(failed.runs), "in the last 24 hours", "bad", has_more=failed.has_more)
+        self._failures.show(failed, _FAILED, await view.patterns("write"))
+        with unless_too_old():
+            backlog = await read_backlog(view.client, patterns)
+        if backlog is None:
+            for tile in (self._held, self._ready):
+                tile.show(None, _TOO_OLD)
+        else:
+            self._show_backlog(backlog)
+        for pattern in patterns:
+            if not self._box.visible and (await list_runs(view.client, pattern, 1)).runs:
+                self._box.visible = True
 
-    def _run_row(self, run: RunInfo) -> _Row:
-        why = self._errors.get((run.agent, run.id, run.ended)) or formats.sentence(run.detail)
-        if run.is_held:
-            why = "It is held, because its replay would repeat an effect."
-        elif run.questions:
-            why = "It waits for a person's answer."
-        what = " · ".join(filter(None, (run.workflow, formats.usage(run.usage))))
-        return _Row(run.agent, run.id, str(run.status), what, why, formats.clock(run.ended or run.created))
+    def _show_backlog(self, found: pb.GetBacklogResponse) -> None:
+        ready, age_ms = sum(each.ready for each in found.backlogs), found.backlogs[0].age_ms if found.backlogs else 0
+        note = f"the oldest for {formats.duration(age_ms)}" if ready else "waiting for a worker"
+        self._ready.show(ready, note, "warn" if age_ms >= UNSERVED_S * 1000 else "busy")
+        self._held.show(found.held, "waiting for a decision", "warn")
+        self._backlogs.set(found.backlogs)
+        self._paused.visible, self._backlog_card.visible = found.is_paused, not found.is_paused
+        self._no_backlog.visible = not ready
+        self._box.visible |= bool(ready)
 
-    def _draw_row(self, row: _Row) -> None:
+    def _draw_backlog(self, backlog: pb.Backlog) -> None:
+        with ui.element().classes("ts-row ts-close justify-between"):
+            link(backlog.workflow, paths.runs_path(self._view.namespace, status="ready", workflow=backlog.workflow))
+            text(f"{backlog.ready:,} ready, the oldest for {formats.duration(backlog.age_ms)}")
+        if backlog.age_ms >= UNSERVED_S * 1000 and backlog.takers in _CAUSES:
+            text(_CAUSES[backlog.takers]).classes("ts-small ts-warn")
+
+    async def _read_workers(self) -> None:
+        workers, may_read = None, "*" in await self._view.patterns("read")
+        with unless_too_old():
+            workers = await self._view.client.workers() if may_read else None
+        self._workers_card.visible, self._no_workers.visible = workers is not None, not workers
+        self._workers.set(workers or [])
+        self._box.visible |= bool(workers)
+        if workers is None:
+            self._alive.show(None, _TOO_OLD if may_read else "needs the right to read all agents")
+        else:
+            running = formats.count(sum(each.running for each in workers), "run")
+            self._alive.show(len(workers), f"executing {running}" if workers else "connected", "good")
+
+    async def _read_usage(self) -> None:
+        view, began_s = self._view, time.monotonic()
+        if "*" not in await view.patterns("read"):
+            self._usage_card.visible = False
+        elif began_s >= self._usage_due_s:
+            request = pb.GetUsageRequest(namespace=view.namespace, period_ms=_DAY_MS)
+            with unless_too_old():
+                self._show_usage(await store_of(view.client).read(lambda stub: stub.GetUsage, request))
+            self._usage_due_s = began_s + limits.USAGE_REST * (time.monotonic() - began_s)
+
+    def _show_usage(self, found: pb.GetUsageResponse) -> None:
+        rows = [(name, cast("dict[str, float]", decode(found.usage[name]))) for name in sorted(found.usage)]
+        totals = Counter[str]()
+        for _, figures in rows:
+            totals.update(figures)
+        self._totals.show({"all": totals} if rows else {})
+        self._usage.set(rows)
+        note = "Children count for the workflow of their parent." if rows else "No new run has called tallystick.usage."
+        if found.earlier_runs:
+            note += (
+                f" This leaves out {formats.count(found.earlier_runs, 'long run')} that began before these 24 hours."
+            )
+        self._usage_note.text, self._usage_card.visible = note, True
+
+    def _draw_usage(self, row: tuple[str, Mapping[str, float]]) -> None:
+        name, figures = row
+        with ui.element().classes("ts-row ts-close justify-between"):
+            link(name or "other workflows", paths.runs_path(self._view.namespace, workflow=name, since=_FAILED.since))
+            muted(formats.usage(figures))
+
+
+def _draw_totals(totals: Mapping[str, float]) -> None:
+    with ui.element().classes("ts-figures"):
+        for name, number in list(totals.items())[: limits.VALUE_CHILDREN]:
+            with ui.element():
+                text(formats.amount(number)).classes("ts-figure")
+                muted(name).classes("ts-small")
+
+
+def _draw_worker(worker: WorkerInfo) -> None:
+    with ui.element().classes("ts-row ts-close justify-between"):
+        text(formats.holder(worker.name))
+        if worker.concurrency is None:
+            tag(formats.count(worker.running, "run"))
+        else:
+            load = f"{worker.running:,} of {formats.count(worker.concurrency, 'run')}"
+            tag(load, "warn" if worker.running >= worker.concurrency else "good")
+    agents = "" if worker.agents == "*" else f" for {worker.agents}"
+    muted(formats.line(", ".join(worker.workflows) + agents)).classes("ts-small")
+
+
+def draw_schedules(view: View) -> None:
+    """Draw the card of the next schedules, which is hidden while there are none."""
+
+    async def read() -> None:
+        found: list[ScheduleInfo] = []
+        for prefix in (each[:-1] for each in await view.patterns("read") if each.endswith("*")):
+            with unless_too_old():
+                found += (await first_items(view.client.schedules(prefix=prefix), limits.COUNTED_RUNS))[0]
+        rows.set(sorted(found, key=lambda each: each.due))
+        box.visible = bool(found)
+
+    def draw(schedule: ScheduleInfo) -> None:
         with ui.element().classes("ts-row ts-close"):
-            link(row.agent, paths.agent_path(self._view.namespace, row.agent, run=row.run))
-            if row.status:
-                status_tag(row.status)
-            text(formats.line(row.what))
-            muted(row.time).classes("ts-small q-ml-auto")
-        if row.note:
-            text(formats.line(row.note)).classes("ts-small " + ("ts-bad" if row.status == "failed" else "ts-muted"))
+            link(schedule.agent, paths.agent_path(view.namespace, schedule.agent))
+            text(formats.line(schedule.workflow))
+            muted(f"due {formats.clock(schedule.due)}").classes("ts-small q-ml-auto")
+        muted(f"{schedule.name}: {schedule.cron} ({schedule.timezone or 'UTC'})").classes("ts-small")
 
-
-@dataclass(frozen=True, slots=True)
-class _Row:
-    agent: str
-    run: str
-    status: str
-    what: str
-    note: str
-    time: str
-
-
-def _schedule_row(schedule: ScheduleInfo) -> _Row:
-    note = f"{schedule.name}: {schedule.cron} ({schedule.timezone or 'UTC'})"
-    return _Row(schedule.agent, "", "", schedule.workflow, note, f"due {formats.clock(schedule.due)}")
+    with card("Schedules") as box:
+        view.keep(read, every_s=limits.SLOW_REFRESH_S)
+        rows = paged_rows("schedules", limits.OVERVIEW_RUNS, draw)
+    box.visible = False

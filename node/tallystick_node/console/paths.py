@@ -6,6 +6,7 @@ from typing import Final
 from urllib.parse import urlencode
 
 OVERVIEW: Final = "/"
+RUNS: Final = "/runs"
 AGENT: Final = "/agent"
 CONTEXT: Final = "/context"
 
@@ -13,6 +14,11 @@ CONTEXT: Final = "/context"
 def overview_path(namespace: str, **query: str | int | None) -> str:
     """Return the address of a namespace's overview."""
     return with_query(OVERVIEW, namespace=namespace, **query)
+
+
+def runs_path(namespace: str, **filters: str) -> str:
+    """Return the address of a namespace's runs, for example with `status="failed"`."""
+    return with_query(RUNS, namespace=namespace, **filters)
 
 
 def agent_path(namespace: str, name: str, branch: str = "main", **query: str | int | None) -> str:

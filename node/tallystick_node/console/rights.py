@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 from tallystick import Caller, Client, Denied, quote
@@ -16,14 +17,21 @@ async def read_caller(client: Client) -> Caller | None:
 
 
 def agent_patterns(caller: Caller | None, right: str, namespace: str) -> list[str]:
-    """Return the agents to which a caller has a right. Each pattern is a name, or a prefix and `*`."""
+    """Return the agents to which a caller has a right, as names or prefixes with `*` that don't overlap."""
     if caller is None or caller.mode != "enforce" or caller.is_admin:
         return ["*"]
     me, found = quote(caller.name), list[str]()
     for grant in caller.grants:
         if right in grant["may"] and _matches(grant.get("namespace", "").replace("{me}", me), namespace):
             found += [each.replace("{me}", me) for each in grant.get("agents", [] if "contexts" in grant else ["*"])]
-    return list(dict.fromkeys(found))
+    return [one for one in dict.fromkeys(found) if not any(_matches(each, one) for each in found if each != one)]
+
+
+def narrowed(patterns: Sequence[str], wanted: str) -> list[str]:
+    """Return patterns for the agents that match both `wanted` and one of `patterns`."""
+    if any(_matches(each, wanted) for each in patterns):
+        return [wanted]
+    return [each for each in patterns if _matches(wanted, each)]
 
 
 def may(caller: Caller | None, right: str, namespace: str, agent: str) -> bool:

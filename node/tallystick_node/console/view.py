@@ -149,6 +149,10 @@ class View:
             self._caller = time.monotonic(), await rights.read_caller(self.client)
         return self._caller[1]
 
+    async def patterns(self, right: str) -> list[str]:
+        """Return the first `rights.agent_patterns` of the console in this namespace."""
+        return rights.agent_patterns(await self.caller(), right, self.namespace)[: limits.OVERVIEW_GRANTS]
+
     async def wait_for_reads(self, timeout_s: float) -> None:
         """Return once no read of `keep` is due or in progress, at the latest after `timeout_s`."""
         with contextlib.suppress(TimeoutError):

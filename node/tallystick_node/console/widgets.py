@@ -21,7 +21,7 @@ Tone = Literal["", "good", "warn", "bad", "busy"]
 
 TONES: Final[Mapping[str, Tone]] = {
     **dict.fromkeys(("running", "working"), "busy"),
-    **dict.fromkeys(("waiting", "paused", "unfinished", "interrupted", "outcome unknown"), "warn"),
+    **dict.fromkeys(("waiting", "held", "paused", "unfinished", "interrupted", "outcome unknown"), "warn"),
     **dict.fromkeys(("failed", "stopped"), "bad"),
     "done": "good",
 }
@@ -94,6 +94,22 @@ def card(name: str = "") -> ui.element:
             section.props["aria-label"] = formats.line(name)
             heading(name)
     return section
+
+
+class Tile:
+    """A number with its name and a remark, which together are a link."""
+
+    def __init__(self, name: str, path: str) -> None:
+        with ui.link(target=path).classes("ts-card ts-tile"):
+            ui.label(name).classes("text-weight-medium")
+            self._number, self._remark = ui.label(), muted("").classes("ts-small")
+        self.show(None, "")
+
+    def show(self, number: int | None, remark: str, tone: Tone = "", *, has_more: bool = False) -> None:
+        """Show a number, or None if it is unknown. The tone applies unless it is 0."""
+        self._number.text = "\N{EN DASH}" if number is None else f"{number:,}{'+' * has_more}"
+        self._number.classes(replace=f"ts-count ts-{tone if number else 'muted'}")
+        self._remark.text = remark
 
 
 class Notice(ui.label):

@@ -17,7 +17,7 @@ from tallystick.runs.large_results import payload_reference
 from tallystick.secrets.escaping import as_written
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore
-from tallystick.workflows.values import is_unserved, run_info
+from tallystick.workflows.values import run_info
 from tallystick_node.console import formats, limits
 from tallystick_node.console.clients import unless_too_old
 
@@ -26,24 +26,25 @@ IN_PROGRESS: Final = ("running", "waiting")
 
 @dataclass(slots=True)
 class Listing:
-    """Runs, the newest first. `unserved` counts, by workflow, those of them that no worker takes."""
+    """Runs, the newest first. With `has_more`, the search for them has ended at a limit."""
 
     runs: list[RunInfo] = field(default_factory=list)
     has_more: bool = False
-    unserved: Counter[str] = field(default_factory=Counter)
+
+
+def prefix_and_agent(pattern: str) -> tuple[str, str]:
+    """Convert a name, or a prefix and `*`, to these two fields of a request."""
+    return (pattern[:-1], "") if pattern.endswith("*") else ("", pattern)
 
 
 async def list_runs(client: Client, pattern: str, limit: int, status: Iterable[str] | None = None) -> Listing:
     """Return the newest runs of the agents that match a name, or a prefix and `*`. Older nodes have no runs."""
-    prefix, agent = (pattern[:-1], "") if pattern.endswith("*") else ("", pattern)
     found, pages_left = Listing(), limits.RUN_PAGES
     with unless_too_old():
-        async with aclosing(_store(client).pages(prefix, agent, "", status)) as pages:
+        async with aclosing(store_of(client).pages(*prefix_and_agent(pattern), "", status)) as pages:
             async for page in pages:
                 taken = page.runs[: limit - len(found.runs)]
                 found.runs += [run_info(each, page.now_unix_ms, is_paused=page.is_paused) for each in taken]
-                if not page.is_paused:
-                    found.unserved.update(each.workflow for each in taken if is_unserved(each, page.now_unix_ms))
                 found.has_more = len(taken) < len(page.runs) or bool(page.next_below)
                 pages_left -= 1
                 if len(found.runs) == limit or not pages_left:
@@ -64,19 +65,24 @@ class Details:
 
 async def read_details(client: Client, agent: str, run_id: str) -> Details:
     """Return one run."""
-    found = await _store(client).get(agent, run_id)
+    found = await store_of(client).get(agent, run_id)
     info = run_info(found.run, found.now_unix_ms, is_paused=found.is_paused)
-    info = replace(info, warnings=await _store(client).warnings(found.run))
+    info = replace(info, warnings=await store_of(client).warnings(found.run))
     arguments, outcome = _arguments_text(as_written(found.run.arguments)), as_written(found.run.result)
     if info.status is not RunStatus.FAILED:
         return Details(info, arguments, "" if outcome is None else value_text(outcome))
-    match outcome:
+    frames = str(outcome.get("traceback") or "") if isinstance(outcome, dict) else ""
+    return Details(info, arguments, error=error_text(found.run), traceback=frames[-limits.TEXT_CHARS :])
+
+
+def error_text(run: workflow_pb2.RunInfo) -> str:
+    """Return the start of the error of a failed run."""
+    match outcome := as_written(run.result):
         case {"error": {"classes": [[_, kind], *_], "message": message}}:
-            frames = str(cast("dict[str, JSON]", outcome).get("traceback") or "")[-limits.TEXT_CHARS :]
-            return Details(info, arguments, error=formats.visible(f"{kind!s}: {message!s}"), traceback=frames)
+            return formats.visible(f"{kind!s}: {message!s}")
         case {"lost_workers": int(lost)}:
-            return Details(info, arguments, error=f"It lost {formats.count(lost, 'worker')} without completing a step.")
-    return Details(info, arguments, error=value_text(outcome))
+            return f"It lost {formats.count(lost, 'worker')} without completing a step."
+    return value_text(outcome)
 
 
 def value_text(value: JSON) -> str:
@@ -130,7 +136,7 @@ class Output:
 
 async def follow_output(client: Client, agent: str, run_id: str) -> AsyncGenerator[Output, None]:
     """Yield the output so far whenever it or the run changes, until the run has ended."""
-    store, output = _store(client), Output()
+    store, output = store_of(client), Output()
     request = workflow_pb2.FollowRunRequest(agent=store.ref(agent), id=run_id, wants_output=True)
     async with aclosing(store.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)) as stream:
         async for response in stream:
@@ -142,5 +148,5 @@ async def follow_output(client: Client, agent: str, run_id: str) -> AsyncGenerat
                 return
 
 
-def _store(client: Client) -> WorkflowStore:
+def store_of(client: Client) -> WorkflowStore:
     return client._workflows  # noqa: SLF001 - see the docstring of this module

@@ -5,12 +5,12 @@ Each `*_dialog.py` draws its dialogs in the frame of `dialog.py`, and sends what
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from nicegui import ui
 
-from tallystick import Agent, Question, Step
+from tallystick import Agent, Question, RunInfo, Step
 from tallystick_node.console import formats, limits
 from tallystick_node.console.actions import agent_dialog, answer_dialog, run_dialog, state_dialog
 from tallystick_node.console.actions.dialog import PAUSES, ActionDialog, open_dialog
@@ -67,6 +67,12 @@ def run_buttons(
         _button(view, agent.name, label, partial(act, action))
 
 
+def retry_button(view: View, label: str, runs: Sequence[RunInfo], on_done: Callable[[], object]) -> None:
+    """Draw the button that retries these failed runs."""
+    if not view.read_only:
+        _button(view, None, label, partial(run_dialog.retry_all, runs, on_done))
+
+
 def settle_button(view: View, agent: Agent, step: Step) -> None:
     """Draw the button that ends a step without a result."""
     if not view.read_only:
@@ -74,7 +80,7 @@ def settle_button(view: View, agent: Agent, step: Step) -> None:
         button.props["aria-label"] = f"Settle {formats.line(step.name)}"
 
 
-def _button(view: View, agent: str, label: str, action: _Action) -> ui.button:
+def _button(view: View, agent: str | None, label: str, action: _Action) -> ui.button:
     return ui.button(label, on_click=lambda: open_dialog(view, agent, action)).props(
         'outline dense no-wrap padding="2px 8px"'
     )

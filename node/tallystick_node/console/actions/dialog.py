@@ -44,8 +44,11 @@ def name_of(agent: Agent) -> str:
     return formats.line(agent.name if agent.branch == "main" else f"{agent.name} (branch {agent.branch})")
 
 
-def open_dialog(view: View, agent: str, action: Callable[[ActionDialog], Awaitable[str]]) -> None:
-    """Run an action on an agent in a new dialog, unless the page has one. It returns a sentence on what it did."""
+def open_dialog(view: View, agent: str | None, action: Callable[[ActionDialog], Awaitable[str]]) -> None:
+    """Run an action in a new dialog, unless the page has one. The action returns a sentence on what it did.
+
+    The dialog closes if `agent` is deleted. An action on many agents names none.
+    """
     if view in _open:
         return
     with view.root:  # the row of the button may be drawn again meanwhile
@@ -53,11 +56,13 @@ def open_dialog(view: View, agent: str, action: Callable[[ActionDialog], Awaitab
     seen = next(iter(view.client.session), None)  # so that no deletion since the page's last read is missed
     with holder:
         _open[view] = dialog = ActionDialog(view, holder)
-        watch = view.watch(
-            lambda event: dialog.drop() if isinstance(event, DeletedEvent) else None, agent=agent, after=seen
-        )
         task = view.spawn(dialog.run(action))
-    task.add_done_callback(lambda _: (_open.pop(view), watch.cancel()))
+        task.add_done_callback(lambda _: _open.pop(view))
+        if agent is not None:
+            watch = view.watch(
+                lambda event: dialog.drop() if isinstance(event, DeletedEvent) else None, agent=agent, after=seen
+            )
+            task.add_done_callback(lambda _: watch.cancel())
 
 
 def drop_dialog(view: View) -> None:

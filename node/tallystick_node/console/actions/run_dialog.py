@@ -1,14 +1,17 @@
-"""The dialogs that cancel and retry the run of a workflow, and send a message to an agent."""
+"""The dialogs that cancel and retry runs of workflows, and send a message to an agent."""
 
 from __future__ import annotations
 
 import uuid
+from collections import Counter
+from collections.abc import Callable, Sequence
 
-from tallystick import Agent
+from tallystick import Agent, Refused, RunInfo
 from tallystick_node.console import formats
 from tallystick_node.console.actions.dialog import ActionDialog, name_of
 from tallystick_node.console.actions.refusal import NotSent, parse
 from tallystick_node.console.widgets import muted, text
+from tallystick_node.console.workflows import store_of
 
 
 async def cancel(agent: Agent, run_id: str, dialog: ActionDialog) -> str:
@@ -26,6 +29,33 @@ async def retry(agent: Agent, run_id: str, dialog: ActionDialog) -> str:
     text("The run goes to the end of the agent's queue. It keeps the results of its steps, and repeats what failed.")
     await dialog.ask({"Retry": agent.get_run(run_id).retry})
     return f"Queued run {formats.line(run_id)} again."
+
+
+async def retry_all(runs: Sequence[RunInfo], on_done: Callable[[], object], dialog: ActionDialog) -> str:
+    """Queue the runs of a listing again, the oldest first. One that is refused doesn't stop the others."""
+    dialog.title(f"Retry {formats.count(len(runs), 'failed run')}?")
+    workflows = Counter(run.workflow for run in runs).most_common()
+    text("\n".join(f"{formats.count(number, 'run')} of {name}" for name, number in workflows)).classes("ts-quote")
+    text("Each run keeps the results of its steps, even of those that its cleanup has undone, and repeats what failed.")
+    left, refusals = list(runs), list[str]()
+
+    async def write() -> None:
+        while left:
+            run = left[-1]
+            dialog.set_status(f"Retrying run {len(runs) - len(left) + 1:,} of {len(runs):,}…", may_close=False)
+            try:  # With the listed count, nothing happens to a run that its parent or a person has retried meanwhile.
+                await store_of(dialog.view.client).retry(run.agent, run.id, run.retries)
+            except Refused as error:
+                refusals.append(f"Run {run.id} of {run.agent} was skipped: {error.message}")
+            left.pop()
+
+    await dialog.ask({"Retry": write})
+    on_done()
+    outcome = f"Queued {formats.count(len(runs) - len(refusals), 'run')} again."
+    if refusals:
+        dialog.notice.show(f"{outcome} {'. '.join(refusals)}.")
+        await dialog.ask({})
+    return outcome
 
 
 async def send(agent: Agent, dialog: ActionDialog) -> str:

@@ -1,0 +1,110 @@
+"""Finds the runs that the filters of an address select, and groups failures by their errors."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Final, NamedTuple
+
+from tallystick import Client, RunInfo, RunStatus
+from tallystick.v1 import workflow_pb2
+from tallystick.workflows.values import run_info
+from tallystick_node.console import limits
+from tallystick_node.console.clients import unless_too_old
+from tallystick_node.console.rights import narrowed
+from tallystick_node.console.workflows import Listing, error_text, prefix_and_agent, store_of
+
+_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
+_WORD: Final = re.compile(r"[\w-]+")
+_READY: Final = "ready"
+STATUSES: Final = (*map(str, RunStatus), "held", _READY)
+
+
+class Filters(NamedTuple):
+    """The filters of `tallystick run list`, as a person has typed them."""
+
+    status: str = ""
+    since: str = ""
+    until: str = ""
+    workflow: str = ""
+    agent: str = ""
+    prefix: str = ""
+    error: str = ""
+
+
+class RunSearch:
+    """A search that a page repeats. It reads each error only once."""
+
+    def __init__(self, client: Client) -> None:
+        self._store = store_of(client)
+        self._errors: dict[tuple[int, int], str] = {}
+
+    async def find(self, filters: Filters, patterns: Sequence[str] = ("*",)) -> Listing:
+        """Search among the agents that match a pattern of the access rules. Nodes before 0.3.0 have no runs."""
+        for name in filter(None, (filters.agent, f"{filters.prefix}*")):
+            patterns = narrowed(patterns, name)
+        found, known, self._errors = Listing(), self._errors, {}
+        limit = limits.COUNTED_RUNS
+        for pattern in patterns:
+            with unless_too_old():
+                await self._add(found, filters, pattern, len(found.runs) + limit, known)
+        found.runs.sort(key=lambda run: run.created, reverse=True)
+        return Listing(found.runs[:limit], found.has_more or len(found.runs) > limit)
+
+    async def _add(
+        self, found: Listing, filters: Filters, pattern: str, limit: int, known: dict[tuple[int, int], str]
+    ) -> None:
+        status = filters.status or ("failed" if filters.error else None)
+        statuses = ("queued", "waiting") if status == _READY else status
+        period, pages_left = (parse_time(filters.since), parse_time(filters.until)), limits.RUN_PAGES
+        async with aclosing(
+            self._store.pages(*prefix_and_agent(pattern), filters.workflow, statuses, *period)
+        ) as pages:
+            async for page in pages:
+                await self._read_errors(page.runs, known)
+                for run in page.runs:
+                    info = run_info(run, page.now_unix_ms, is_paused=page.is_paused)
+                    error = self._errors.get((run.number, run.retries), "")
+                    fits = {"held": info.is_held, _READY: 0 < run.ready_unix_ms <= page.now_unix_ms}
+                    if fits.get(filters.status, True) and (filters.error in error or filters.error == kind_of(error)):
+                        found.runs.append(replace(info, error=error) if error else info)
+                if not (pages_left := pages_left - 1) or len(found.runs) >= limit:
+                    found.has_more |= bool(page.next_below)
+                    return
+
+    async def _read_errors(self, runs: Iterable[workflow_pb2.RunInfo], known: dict[tuple[int, int], str]) -> None:
+        failed = {(run.number, run.retries): run for run in runs if run.status == workflow_pb2.RUN_STATUS_FAILED}
+        self._errors.update({key: known[key] for key in failed if key in known})
+        async for run in self._store.get_many([(run.agent, run.id) for key, run in failed.items() if key not in known]):
+            if run is not None and run.status == workflow_pb2.RUN_STATUS_FAILED:
+                self._errors[run.number, run.retries] = error_text(run)
+
+
+def parse_time(text: str) -> datetime | timedelta | None:
+    """Parse an age such as `1h`, or a time in the zone of this machine. Raises `ValueError` for any other text."""
+    if age := re.fullmatch(r"([0-9]{1,6}) ?([smhdw])( ago)?", text):
+        return timedelta(**{_UNITS[age[2]]: int(age[1])})
+    try:
+        return datetime.fromisoformat(text).astimezone() if text else None
+    except (ValueError, OverflowError):
+        raise ValueError(f'"{text}" is not a time. Write an age such as 1h, or 2026-01-31 14:00.') from None
+
+
+def kind_of(error: str) -> str:
+    """Return what the errors of a group share: the class, and the first line with `#` for each word with a digit."""
+    name, colon, message = error.partition("\n")[0].partition(":")
+    masked = _WORD.sub(lambda word: "#" if any(map(str.isdigit, word[0])) else word[0], message)
+    return (name + colon + masked)[: limits.LINE_CHARS].strip()
+
+
+def failure_groups(runs: Iterable[RunInfo]) -> dict[str, list[RunInfo]]:
+    """Return the failed runs by the kinds of their errors, the largest group first."""
+    groups = defaultdict[str, list[RunInfo]](list)
+    for run in runs:
+        if run.error:
+            groups[kind_of(run.error)].append(run)
+    return dict(sorted(groups.items(), key=lambda group: -len(group[1])))
