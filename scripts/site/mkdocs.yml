@@ -111,6 +111,7 @@ nav:
           - operations/encryption.md
           - operations/erase.md
       - Keep running:
+          - operations/on-call.md
           - operations/monitor.md
           - operations/traces.md
           - operations/recover.md

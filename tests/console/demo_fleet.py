@@ -1,6 +1,7 @@
 """A few hundred mixed runs with their workers, for the pictures of the console."""
 
 import contextlib
+import logging
 import threading
 from datetime import timedelta
 
@@ -40,6 +41,7 @@ def research(agent):
 @contextlib.contextmanager
 def running(client):
     """Start the runs with a blocking client, and keep their workers alive within the block."""
+    logging.getLogger("tallystick").setLevel(logging.CRITICAL)  # The failures are intended.
     with client.worker(answer_ticket, refund, concurrency=16), client.worker(research, concurrency=4):
         try:
             for number in range(40):

@@ -31,7 +31,7 @@ def picture_of_agent(tab):
 
 def picture_of_overview(tab):
     page = tab.open(overview_path("production"))
-    page.set_viewport_size({"width": 1200, "height": 900})
+    page.set_viewport_size({"width": 1200, "height": 820})
     for words in ("Retry all", "No worker takes this", "Children count", "the oldest asked", "executing"):
         expect(page.get_by_text(words)).to_be_visible()
     page.screenshot(path=DOCS / "console.png")
@@ -40,7 +40,7 @@ def picture_of_overview(tab):
     tab.screenshots("fleet-runs")
 
 
-@mock.patch("socket.gethostname", lambda: "host-1")  # workers are named after the host
+@mock.patch("socket.gethostname", mock.Mock(return_value="host-1"))  # workers are named after the host
 def main():
     with LocalCluster(nodes=1).sync() as cluster, cluster.connect("production", actor="") as client:
         endpoints = ",".join(client.endpoints)

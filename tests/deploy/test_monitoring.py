@@ -92,6 +92,9 @@ async def test_every_query_has_data_and_real_faults_meet_their_rules(tmp_path: P
     flags["c"].append(f"--disk-reserve-bytes={1 << 50}")
     with prometheus(certs, server, list(http.values())):
         async with Cluster(tmp_path / "nodes", certs=certs, node_flags=flags, contexts=False) as cluster:
+            async with cluster.connect(timeout_s=WITHIN_S) as client:
+                await client.agent("waits").start("unserved")
+            await wait_for_series(server, RULES["TallystickNoWorker"])
             for query in queries():
                 await wait_for_series(server, query)
             await wait_for_series(server, "count(tallystick_has_leader == 1) == 3")

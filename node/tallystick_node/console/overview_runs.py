@@ -31,12 +31,15 @@ _CAUSES: Final = {
 }
 
 
-async def read_backlog(client: Client, patterns: Sequence[str]) -> pb.GetBacklogResponse:
-    """Return the backlog of the agents that match patterns which don't overlap. The oldest workflow comes first."""
+async def read_backlog(client: Client, patterns: Sequence[str]) -> pb.GetBacklogResponse | None:
+    """Return the backlog of the agents that match a pattern, the oldest first, or None if the nodes are too old."""
     answers, merged = [], dict[str, pb.Backlog]()
     for prefix, agent in map(prefix_and_agent, patterns):
         request = pb.GetBacklogRequest(namespace=client.namespace, prefix=prefix, agent=agent)
-        answers.append(await store_of(client).read(lambda stub: stub.GetBacklog, request))
+        with unless_too_old():
+            answers.append(await store_of(client).read(lambda stub: stub.GetBacklog, request))
+    if len(answers) < len(patterns):
+        return None
     for each in sorted((each for answer in answers for each in answer.backlogs), key=lambda each: -each.age_ms):
         if merged.setdefault(each.workflow, each) is not each:
             merged[each.workflow].ready += each.ready
@@ -87,14 +90,12 @@ class Fleet:
             self._no_workers = muted("No worker is connected. Start one with `tallystick work`.")
 
     async def _read_runs(self) -> None:
-        view, backlog = self._view, None
+        view = self._view
         patterns = await view.patterns("read")
         failed = await self._search.find(_FAILED, patterns)
         self._failed.show(len(failed.runs), "in the last 24 hours", "bad", has_more=failed.has_more)
         self._failures.show(failed, _FAILED, await view.patterns("write"))
-        with unless_too_old():
-            backlog = await read_backlog(view.client, patterns)
-        if backlog is None:
+        if (backlog := await read_backlog(view.client, patterns)) is None:
             for tile in (self._held, self._ready):
                 tile.show(None, _TOO_OLD)
         else:

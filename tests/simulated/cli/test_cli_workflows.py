@@ -205,6 +205,16 @@ async def test_schedules_are_listed_and_nothing_is_held(cluster, client, says):
 
 
 @simulated()
+async def test_live_workers_are_listed(cluster, client, says):
+    assert "No worker is connected" in (await says(cluster, "worker", "list")).out
+    async with client.worker(echo, concurrency=3) as worker:
+        await (await client.agent("a").start(echo)).result()
+        (record,) = records(await says(cluster, "worker", "list", "--json"))
+        assert (record["name"], record["workflows"], record["concurrency"]) == (worker.holder, ["echo"], 3)
+        assert worker.holder in (await says(cluster, "worker", "list")).out
+
+
+@simulated()
 async def test_a_write_with_an_unknown_outcome_says_how_to_repeat_it(cluster, client, says):
     write = WorkflowStore.write
 

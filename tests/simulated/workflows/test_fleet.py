@@ -10,6 +10,7 @@ import tallystick
 from tallystick.v1 import workflow_pb2
 from tallystick_node.storage import limits
 from tallystick_node.web.run_metrics import workflow_metrics
+from tests.simulated.workflows import test_deploys as deploys
 from tests.simulated.workflows.harness import has_status, simulated
 
 pytestmark = pytest.mark.slow
@@ -100,6 +101,20 @@ async def test_the_backlog_has_only_what_a_further_worker_could_take(cluster, cl
     found = await metrics_of(cluster, "report")
     assert (found["ready_runs"], found["workers"]) == (7, 0)
     assert 100 <= found["oldest_ready_run_seconds"] < 102
+
+
+@simulated()
+async def test_held_runs_are_counted_for_their_agents(cluster, client):
+    async def held(**agents):
+        request = workflow_pb2.GetBacklogRequest(namespace=client.namespace, **agents)
+        return (await client._workflows.read(lambda stub: stub.GetBacklog, request)).held
+
+    deploys.code.prompt, deploys.code.hangs = "old", False
+    run = await deploys.before_deploy(client, deploys.refund)
+    assert await held() == 0
+    async with client.worker(deploys.deployed, strict=True):
+        await deploys.is_held(run)
+    assert [await held(), await held(agent="a"), await held(prefix="b")] == [1, 1, 0]
 
 
 @simulated()
