@@ -44,6 +44,7 @@ CLASSES: Final = (
     ("tallystick.leases.lease", "Lease"),
     ("tallystick.runs.pause", "Pause"),
     ("tallystick.workflows.handle", "RunHandle"),
+    ("tallystick.workflows.run_claims", "RunClaim"),
     ("tallystick.workflows.worker", "Worker"),
     ("tallystick.teams.transaction", "TeamTransaction"),
     ("tallystick.teams.team", "Team"),
@@ -95,6 +96,8 @@ BY_HAND: Final = {
     ("Agent", "first"): ("sync_first", "tallystick._blocking.run"),
     ("Agent", "results"): ("sync_results", "tallystick._blocking.run"),
     ("Agent", "run"): ("run_sync", "tallystick._blocking.run"),
+    ("Agent", "wait_for"): ("sync_wait_for", "tallystick._blocking.run"),
+    ("RunClaim", "release"): ("sync_release", "tallystick._blocking.run"),
     ("Client", "check_runs"): ("sync_check", "tallystick._blocking.run"),
     ("Client", "worker"): ("sync_worker", "tallystick._blocking.run"),
 }

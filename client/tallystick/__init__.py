@@ -195,6 +195,7 @@ if TYPE_CHECKING:
     from tallystick.workflows.emit import emit as emit
     from tallystick.workflows.emit import usage as usage
     from tallystick.workflows.handle import RunHandle as RunHandle
+    from tallystick.workflows.run_claims import RunClaim as RunClaim
     from tallystick.workflows.values import Cancelled as Cancelled
     from tallystick.workflows.values import OutputEvent as OutputEvent
     from tallystick.workflows.values import RunCancelled as RunCancelled
@@ -264,6 +265,7 @@ _EXPORTS: Final = (
     ("tallystick.workflows.current_run", "CurrentRun current_run"),
     ("tallystick.workflows.emit", "emit usage"),
     ("tallystick.workflows.handle", "RunHandle"),
+    ("tallystick.workflows.run_claims", "RunClaim"),
     ("tallystick.workflows.values", "Cancelled OutputEvent RunCancelled RunCheck RunInfo RunName RunStatus"),
     ("tallystick.workflows.values", "ScheduleInfo Suspended WorkerInfo WorkersLost"),
     ("tallystick.workflows.worker", "Worker"),

@@ -1,4 +1,4 @@
-"""A research team. A lead splits a topic into questions, a child run answers each one, and all share one plan."""
+"""A research team. A lead puts questions on a shared board, and child runs claim and answer them."""
 
 import asyncio
 import sys
@@ -7,35 +7,57 @@ import tallystick
 from examples import model
 
 QUESTIONS = 20
+RESEARCHERS = 6
 
 ask = tallystick.step(model.ask)  # A step that fails is tried five times, with growing pauses.
 
 
-@tallystick.workflow(strict=True)
-async def investigate(agent, team, question):
-    @tallystick.step  # The others change the plan all the time, so it is read inside a step.
-    async def answer():
-        async with agent.client.context(team) as plan:
-            plan.map("status")[question] = "in progress"
-            finding = await model.ask(f"{question}\nThe others have found: {dict(plan.map('findings'))}")
-            plan.map("findings")[question] = finding
-            plan.map("status")[question] = "done"
-            await plan.flush()
-        return finding
+async def investigate(agent, team, task):
+    content = await agent.read_context(team)  # A replay gets the same content, though the plan has changed since.
+    try:
+        finding = await ask(
+            f"{content['tasks'][task]['question']}\nThe others have found: {content.get('findings', [])}"
+        )
+    except Exception:  # noqa: BLE001 - all attempts have failed, so the report does without this finding
+        finding = None
 
-    return await answer()
+    def hand_in(plan):
+        if finding:
+            plan.list("findings").append(finding)
+        plan.board("tasks").set(task, status="done" if finding else "failed")
+        plan.counter("open").add(-1)
+
+    await agent.edit_context(team, hand_in)
+
+
+@tallystick.workflow(strict=True)
+async def researcher(agent, team, tasks):
+    for task in tasks:
+        try:
+            claim = await agent.claim(team, "tasks", task)
+        except tallystick.Conflict:
+            continue  # Another researcher has this task.
+        await investigate(agent, team, task)
+        await claim.finish()
 
 
 @tallystick.workflow(strict=True)
 async def research(agent, topic):
     listed = await ask(f"List {QUESTIONS} questions about {topic}, one on each line, and nothing else.")
     questions = [line for line in listed.splitlines() if line.strip()][:QUESTIONS]
-    children = [
-        await agent.client.agent(f"{agent.name}/{number}").start(investigate, agent.name, question)
-        for number, question in enumerate(questions)
-    ]
-    results = await agent.results(children, return_exceptions=True)  # The lead holds no worker while it waits.
-    findings = [each for each in results if isinstance(each, str)]  # A child that has failed is left out.
+
+    def add_tasks(plan):
+        for number, question in enumerate(questions, 1):
+            plan.board("tasks").add(f"{number:02}", question=question)
+        plan.counter("open").add(len(questions))
+        return list(plan.board("tasks"))
+
+    tasks = await agent.edit_context(agent.name, add_tasks)
+    for number in range(RESEARCHERS):
+        await agent.client.agent(f"{agent.name}/{number}").start(researcher, agent.name, tasks)
+    # The lead holds no worker while it waits.
+    await agent.wait_for(agent.client.context(agent.name), path="/open", equals=0, timeout_s=3600)
+    findings = (await agent.read_context(agent.name)).get("findings", [])
     return await ask(f"Write a report on {topic} from these {len(findings)} findings.\n" + "\n".join(findings))
 
 

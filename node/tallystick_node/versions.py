@@ -80,6 +80,8 @@ class Since(enum.IntEnum):
     """Runs that have begun are claimed before new ones, and a start can replace runs that have not begun."""
     RUN_LIFECYCLE = 8
     """Runs have marks, a run that may kill workers is executed alone, and expiry keeps what open runs need."""
+    VALUE_WAITS = 8
+    """A suspended run can wait for a value in a context or a state."""
 
 
 NEWEST_VERSION: Final = int(max(Since))

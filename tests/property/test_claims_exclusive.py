@@ -12,8 +12,9 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from tallystick.contexts.views.claims import MARGIN_S, Claim
+from tallystick.contexts.views.claims import Claim
 from tallystick.errors import TallystickError
+from tallystick.workflows.claim_table import MARGIN_S
 from tests.unit.client.contexts.views.claims_log import Log, Program
 
 PROGRAMS = st.integers(0, 2)

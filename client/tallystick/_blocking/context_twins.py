@@ -18,13 +18,12 @@ from collections.abc import (
     ValuesView,
 )
 from types import TracebackType
-from typing import Self, overload
+from typing import TYPE_CHECKING, Self, overload
 
 from tallystick._blocking.portal import Portal, SyncIterator
 from tallystick._model.consistency import Consistency
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON, JSONLike
-from tallystick.contexts.changes import Change
 from tallystick.contexts.context import Context
 from tallystick.contexts.delivery import Ack
 from tallystick.contexts.node_records import (
@@ -46,7 +45,7 @@ from tallystick.contexts.stored_context import At, StoredContext
 from tallystick.contexts.subscribers import ChangeOrLagged
 from tallystick.contexts.transaction import Transaction
 from tallystick.contexts.views.board import BoardView
-from tallystick.contexts.views.claims import Claim, ClaimInfo
+from tallystick.contexts.views.claims import Claim
 from tallystick.contexts.views.counter import CounterView
 from tallystick.contexts.views.kinds import Slot
 from tallystick.contexts.views.list import ListView
@@ -56,6 +55,10 @@ from tallystick.contexts.views.set import Element, SetView
 from tallystick.contexts.views.text import TextView
 from tallystick.contexts.views.text_anchor import TextAnchor
 from tallystick.contexts.views.values import Value, ValueLike
+from tallystick.workflows.claim_table import Change, ClaimInfo
+
+if TYPE_CHECKING:
+    from tallystick._blocking.twins import SyncClient
 
 
 class SyncContext:
@@ -95,6 +98,13 @@ class SyncContext:
     def name(self) -> str:
         """Name of the context."""
         return self._portal.call(lambda: self._inner.name)
+
+    @property
+    def client(self) -> SyncClient:
+        """The client that this object came from."""
+        from tallystick._blocking.twins import SyncClient
+
+        return SyncClient(self._portal, self._portal.call(lambda: self._inner.client))
 
     @property
     def actor(self) -> str:
@@ -1135,6 +1145,9 @@ class SyncBoardView(Mapping[str, dict[str, Value]]):
     def claim(self, task: str, *, ttl_s: float = 30.0, timeout_s: float | None = None) -> SyncClaim:
         """Claim a task exclusively for `ttl_s` seconds, by a majority. The task need not be on the board.
 
+        Inside a step, a later attempt at the same call takes the claim back at once. `Agent.claim` holds a task
+        for a whole run.
+
         Raises:
             Conflict: `TASK_CLAIMED`: another client has claimed or finished it. The metadata has its `actor`, its
                 `epoch`, and the end of the claim by its clock (`until_unix_ms`); others can claim the task 5
@@ -1170,7 +1183,9 @@ class SyncBoardView(Mapping[str, dict[str, Value]]):
         return self._portal.run(self._inner.reopen(task, idempotency_key=idempotency_key, timeout_s=timeout_s))
 
     def claims(self, *, timeout_s: float | None = None) -> dict[str, ClaimInfo]:
-        """Return the latest claim of each task, as known to a majority. Expired claims are included.
+        """Return the latest claim of each task, as known to a majority.
+
+        Expired claims are included, but not those that have ended with their runs.
 
         Raises:
             Unavailable: no majority answers.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from tallystick._blocking.portal import Portal
     from tallystick._client import Client
     from tallystick.agents.agent import Agent
+    from tallystick.workflows.run_claims import RunClaim
     from tallystick.workflows.values import RunCheck
 
 ResultT = TypeVar("ResultT")
@@ -83,13 +85,15 @@ def _async_wait(portal: Portal, wait: Any) -> Callable[..., Any]:
         start, args, options = _async_wait(portal, wait.func), wait.args, dict(wait.keywords)
         if getattr(start, "__name__", "") == "results":
             args = tuple(map(_async_runs, (*args, options.pop("children")) if "children" in options else args))
+        elif getattr(start, "__name__", "") == "wait_for":
+            args = tuple(map(_async_target, (*args, options.pop("target")) if "target" in options else args))
         return partial(start, *args, **options)
     with suppress(AttributeError):
         own, inner = unwrapped(wait.__self__)
-        if own is portal and wait.__name__ in ("ask", "receive", "result", "results", "sleep"):
+        if own is portal and wait.__name__ in ("ask", "receive", "result", "results", "sleep", "wait_for"):
             return cast("Callable[..., Any]", getattr(inner, wait.__name__))
     raise Invalid(
-        "in the blocking client, agent.first takes the waits ask, receive, sleep, result and results, uncalled: "
+        "in the blocking client, agent.first takes ask, receive, sleep, wait_for, result and results, uncalled: "
         "agent.first(reply=agent.receive, reminder=functools.partial(agent.sleep, 60)). A thread can't be cancelled, "
         "so start other work as a child run and pass its `result`"
     )
@@ -106,6 +110,22 @@ def _async_runs(children: Iterable[Any]) -> list[Any]:
     with suppress(AttributeError):  # `Agent.results` refuses what is no run.
         runs = [unwrapped(each)[1] for each in runs]
     return runs
+
+
+def sync_wait_for(_agent: Any, portal: Portal, inner: Agent, target: object, **options: Any) -> Any:
+    """Wait for a value of a blocking agent or context."""
+    return portal.run(inner.wait_for(_async_target(target), **options))
+
+
+def _async_target(target: object) -> Any:
+    with suppress(AttributeError):  # `Agent.wait_for` refuses what is no target.
+        return unwrapped(target)[1]
+    return target
+
+
+def sync_release(_claim: Any, portal: Portal, inner: RunClaim) -> None:
+    """Release a run's claim. Only the calling thread knows whether an error is the reason."""
+    portal.run(inner.__aexit__(None, sys.exception(), None))
 
 
 def sync_worker(client: Any, portal: Portal, inner: Client, /, *workflows: Workflow[Any], **options: Any) -> Worker:

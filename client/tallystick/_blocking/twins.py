@@ -16,7 +16,15 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, overload
 
 from tallystick._blocking.portal import Portal, SyncIterator
-from tallystick._blocking.run import run_sync, sync_check, sync_first, sync_results, sync_worker
+from tallystick._blocking.run import (
+    run_sync,
+    sync_check,
+    sync_first,
+    sync_release,
+    sync_results,
+    sync_wait_for,
+    sync_worker,
+)
 from tallystick._client import STATUS_TIMEOUT_S, Client
 from tallystick._cluster.members import Members
 from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
@@ -76,7 +84,9 @@ from tallystick.teams.values import TeamCheckpoint, TeamState, Transacted
 from tallystick.workflows.check import CHECK_LIMIT_S
 from tallystick.workflows.decorator import FirstT, P, SecondT, Startable, Workflow
 from tallystick.workflows.handle import ResultT, RunHandle
+from tallystick.workflows.run_claims import RunClaim
 from tallystick.workflows.store import Duration, IfBusy
+from tallystick.workflows.value_waits import WaitTarget
 from tallystick.workflows.values import OutputEvent, RunCheck, RunInfo, RunStatus, ScheduleInfo, WorkerInfo
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker
 
@@ -2279,6 +2289,66 @@ class SyncAgent:
         """
         return sync_results(self, self._portal, self._inner, children, return_exceptions=return_exceptions)
 
+    def wait_for(
+        self,
+        target: WaitTarget,
+        *,
+        path: str,
+        equals: object = ...,
+        differs_from: object = ...,
+        timeout_s: float | None = None,
+    ) -> Any:
+        """In a workflow, wait for a value in a context or in another agent's state, and return that value as JSON.
+
+        A replay gets the same value. A run that waits for long is suspended, so it holds no worker, and it is woken
+        within two seconds of the change. A value that is replaced before the run has looked at it is missed.
+
+        Example:
+            agent.wait_for(agent.client.context("plan"), path="/tasks/t1/status", equals="done")
+
+        Args:
+            target: A context or an agent of the run's namespace. It need not be open, or exist yet.
+            path: A JSON Pointer into the state, or into what `Context.to_json` returns. A missing value counts as None.
+            equals: Wait until the value is this one.
+            differs_from: Wait until the value is any other one. Pass either this or `equals`.
+            timeout_s: How many seconds to wait, counted across restarts. By default, there is no limit.
+
+        Raises:
+            TimeoutError: The value has not come in time.
+            NotFound: The target was deleted during the wait.
+            Invalid: The call is not made in a workflow of this agent, or the value is larger than 512 KiB.
+        """
+        return sync_wait_for(
+            self,
+            self._portal,
+            self._inner,
+            target,
+            path=path,
+            equals=equals,
+            differs_from=differs_from,
+            timeout_s=timeout_s,
+        )
+
+    def claim(self, context: str, board: str, task: str) -> SyncRunClaim:
+        """In a workflow, claim a task of a context's board for this run. The task need not be on the board.
+
+        The claim lasts through waits and changes of worker, and ends when the run does. A failed run that is retried
+        takes the task again, unless someone else has claimed it in between.
+
+        Example:
+            with agent.claim("plan", "tasks", "t1") as claim:
+                write_draft()
+                agent.ask("Is the draft good?")
+                claim.finish()
+
+        Raises:
+            Conflict: `TASK_CLAIMED`, the task is claimed or finished. A replay gets the same error.
+            StaleOwner: The run was retried, and has lost the task since it failed.
+            NotFound: The context doesn't exist.
+            Invalid: The call is made inside a step, or not in a workflow of this agent.
+        """
+        return SyncRunClaim(self._portal, self._portal.run(self._inner.claim(context, board, task)))
+
     def now(self, *, key: str = "") -> datetime:
         """In a workflow of this agent, return the cluster's time in UTC. A later execution gets the same time.
 
@@ -3798,6 +3868,52 @@ class SyncRunHandle(Generic[ResultT]):
             Compacted: the run ended so long ago that its output has been removed.
         """
         return SyncIterator(self._portal, self._inner.output(after=after))
+
+
+class SyncRunClaim:
+    """A task that a run holds until the run ends. `Agent.claim` returns it, and `with` releases it sooner."""
+
+    def __init__(self, portal: Portal, inner: RunClaim) -> None:
+        self._portal = portal
+        self._inner = inner
+
+    def __enter__(self) -> Self:
+        self._portal.run(self._inner.__aenter__())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._portal.run(self._inner.__aexit__(kind, error, trace))
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    @property
+    def task(self) -> str:
+        """The name of the task."""
+        return self._inner.task
+
+    @property
+    def epoch(self) -> int:
+        """A fencing token, which is higher than in every earlier claim of the task. Replays and retries keep it."""
+        return self._inner.epoch
+
+    def finish(self) -> None:
+        """Mark the task as finished, so that nobody can claim it again. Call this in the workflow or in a step.
+
+        Raises:
+            StaleOwner: The claim was released, by this run or with `BoardView.release`.
+        """
+        self._portal.run(self._inner.finish())
+
+    def release(self) -> None:
+        """Let others claim the task, unless it is finished. Call this in the workflow or in a step."""
+        sync_release(
+            self,
+            self._portal,
+            self._inner,
+        )
 
 
 class SyncWorker:

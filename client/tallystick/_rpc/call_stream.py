@@ -41,6 +41,7 @@ _SHARED: Final[dict[str, Callable[[Any], bool]]] = {
     "FollowRun": lambda _: True,
     "WatchInbox": lambda _: True,
     "WatchPause": lambda _: True,
+    "WatchValue": lambda _: True,
     "Watch": lambda request: request.agent.startswith(QUESTIONS),
 }
 """Which streams share the connection. A busy watch doesn't, since each message would take a round trip."""

@@ -19,7 +19,7 @@ from tallystick.v1 import reads_pb2
 
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,9}")
 _BAD_ESCAPE: Final = re.compile(r"~(?![01])")
-_MISSING: Final = object()
+MISSING: Final = object()
 
 
 class Selection:
@@ -44,10 +44,10 @@ class Selection:
         parts: list[bytes] = []
         size_bytes = 0
         for tokens in self._paths:
-            value = _value_at(state, tokens)
+            value = value_at(state, tokens)
             if self._last is not None and isinstance(value, list):
                 value = value[max(0, len(value) - self._last) :]
-            parts.append(b"" if value is _MISSING else orjson.dumps(value, option=orjson.OPT_SORT_KEYS))
+            parts.append(b"" if value is MISSING else orjson.dumps(value, option=orjson.OPT_SORT_KEYS))
             size_bytes += len(parts[-1])
             if len(parts) > 1:
                 _check_size("paths", size_bytes, limits.READ_PARTS_BYTES, "bytes of values")
@@ -77,7 +77,7 @@ class CheckpointFilter:
         if not name.startswith(self._prefix):
             return False
         stored = orjson.loads(metadata) if metadata and self._where else {}
-        return all(_is_equal(_value_at(stored, tokens), wanted) for tokens, wanted in self._where)
+        return all(_is_equal(value_at(stored, tokens), wanted) for tokens, wanted in self._where)
 
 
 def _tokens(field: str, path: str) -> list[str]:
@@ -91,14 +91,14 @@ def _tokens(field: str, path: str) -> list[str]:
     return split_pointer(path)
 
 
-def _value_at(value: object, tokens: Sequence[str]) -> object:
+def value_at(value: object, tokens: Sequence[str]) -> object:
     for token in tokens:
         if isinstance(value, dict):
-            value = value.get(token, _MISSING)
+            value = value.get(token, MISSING)
         elif isinstance(value, list) and _INDEX.fullmatch(token) and int(token) < len(value):
             value = value[int(token)]
         else:
-            return _MISSING
+            return MISSING
     return value
 
 

@@ -89,7 +89,9 @@ from tallystick.workflows.decorator import FirstT, P, SecondT, Startable, Workfl
 from tallystick.workflows.execution import Execution, current_execution
 from tallystick.workflows.handle import ResultT, RunHandle
 from tallystick.workflows.results import results
+from tallystick.workflows.run_claims import RunClaim, claim
 from tallystick.workflows.store import Duration, IfBusy, WorkflowStore, start_request
+from tallystick.workflows.value_waits import WaitTarget, wait_for
 from tallystick.workflows.values import ScheduleInfo
 
 if TYPE_CHECKING:
@@ -1465,6 +1467,59 @@ class Agent:
             Conflict: `RUN_CIRCLE`, the calling workflow would wait for itself.
         """
         return await results(list(children), return_exceptions=return_exceptions)
+
+    @must_await
+    async def wait_for(
+        self,
+        target: WaitTarget,
+        *,
+        path: str,
+        equals: object = ...,
+        differs_from: object = ...,
+        timeout_s: float | None = None,
+    ) -> Any:
+        """In a workflow, wait for a value in a context or in another agent's state, and return that value as JSON.
+
+        A replay gets the same value. A run that waits for long is suspended, so it holds no worker, and it is woken
+        within two seconds of the change. A value that is replaced before the run has looked at it is missed.
+
+        Example:
+            await agent.wait_for(agent.client.context("plan"), path="/tasks/t1/status", equals="done")
+
+        Args:
+            target: A context or an agent of the run's namespace. It need not be open, or exist yet.
+            path: A JSON Pointer into the state, or into what `Context.to_json` returns. A missing value counts as None.
+            equals: Wait until the value is this one.
+            differs_from: Wait until the value is any other one. Pass either this or `equals`.
+            timeout_s: How many seconds to wait, counted across restarts. By default, there is no limit.
+
+        Raises:
+            TimeoutError: The value has not come in time.
+            NotFound: The target was deleted during the wait.
+            Invalid: The call is not made in a workflow of this agent, or the value is larger than 512 KiB.
+        """
+        return await wait_for(self._execution("wait_for"), target, path, equals, differs_from, timeout_s)
+
+    @must_await
+    async def claim(self, context: str, board: str, task: str) -> RunClaim:
+        """In a workflow, claim a task of a context's board for this run. The task need not be on the board.
+
+        The claim lasts through waits and changes of worker, and ends when the run does. A failed run that is retried
+        takes the task again, unless someone else has claimed it in between.
+
+        Example:
+            async with await agent.claim("plan", "tasks", "t1") as claim:
+                await write_draft()
+                await agent.ask("Is the draft good?")
+                await claim.finish()
+
+        Raises:
+            Conflict: `TASK_CLAIMED`, the task is claimed or finished. A replay gets the same error.
+            StaleOwner: The run was retried, and has lost the task since it failed.
+            NotFound: The context doesn't exist.
+            Invalid: The call is made inside a step, or not in a workflow of this agent.
+        """
+        return await claim(self._execution("claim"), context, board, task)
 
     async def now(self, *, key: str = "") -> datetime:
         """In a workflow of this agent, return the cluster's time in UTC. A later execution gets the same time.

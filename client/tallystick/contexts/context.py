@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Sequence
 from types import TracebackType
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON
@@ -40,7 +40,7 @@ from tallystick.contexts.sync_link import DocumentSource, SyncLink
 from tallystick.contexts.transaction import Transaction
 from tallystick.contexts.typed_document import Document
 from tallystick.contexts.views.board import BoardView
-from tallystick.contexts.views.claims import Claims, claims_agent
+from tallystick.contexts.views.claims import Claims
 from tallystick.contexts.views.counter import CounterView
 from tallystick.contexts.views.list import ListView
 from tallystick.contexts.views.map import MapView
@@ -51,6 +51,11 @@ from tallystick.contexts.views.text import TextView
 from tallystick.contexts.views.views import Views
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Compacted, Invalid, Unavailable
+from tallystick.workflows.claim_table import claims_agent
+from tallystick.workflows.store import WorkflowStore
+
+if TYPE_CHECKING:
+    from tallystick._client import Client
 
 logger: Final = logging.getLogger(__name__)
 
@@ -146,6 +151,11 @@ class Context:
     def name(self) -> str:
         """Name of the context."""
         return self._origin.ref.name
+
+    @property
+    def client(self) -> Client:
+        """The client that this object came from."""
+        return self._calls.client
 
     @property
     def actor(self) -> str:
@@ -509,4 +519,5 @@ def _open_claims(calls: ClientCalls, namespace: str, actor: str, guid: bytes, ro
         holder=holder,
         background=calls.background,
         epoch_floor=calls.session.epoch_floor,
+        runs=WorkflowStore(calls, namespace, actor),
     )

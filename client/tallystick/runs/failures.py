@@ -65,7 +65,7 @@ class Failures:
 
     def effect_while_handling(self, error: BaseException) -> str:
         """Return the name of an effect that finished while this error was on its way out, as a saga's does; or ""."""
-        chain = {id(each): each for each in self._chain(error)}
+        chain = {id(each): each for each in self.chain(error)}
         # Other tasks and threads don't see which error is being handled, so all that follows its call counts too.
         since = min(
             (failure.calls_before for each in chain.values() for failure in self._matching(each)), default=self._calls
@@ -94,7 +94,7 @@ class Failures:
             return self._matching(error)
         if not self.is_of_calls(error):
             return list(self._raised)
-        chain = {id(each): each for each in self._chain(error)}
+        chain = {id(each): each for each in self.chain(error)}
         # `gather` raises one of several failures. Nothing can depend on the others if no call has followed them.
         last = max((number for key, (_, number, _) in self._last_calls.items() if key not in chain), default=0)
         return [
@@ -105,7 +105,7 @@ class Failures:
         """Return the failures that a workflow forgets when it is retried after this error. It keeps the others."""
         if self.is_of_calls(error):
             return self.forgotten_by(error)
-        chain = list(self._chain(error))
+        chain = list(self.chain(error))
         return [each for each in self._raised if any(map(each.is_raised_as, chain))]
 
     def cleanup_while_waiting(self, error: BaseException) -> str:
@@ -117,7 +117,8 @@ class Failures:
     def _matching(self, error: BaseException) -> list[Failure]:
         return [each for each in self._raised if each.is_raised_as(error)]
 
-    def _chain(self, error: BaseException) -> Iterator[BaseException]:
+    def chain(self, error: BaseException) -> Iterator[BaseException]:
+        """Yield an error and those that have led to it."""
         seen: set[int] = set()
         left: list[BaseException | None] = [error]
         while left:

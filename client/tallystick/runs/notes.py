@@ -19,6 +19,8 @@ FAILURE: Final = "failure"
 WAIT: Final = "wait"
 OBJECT: Final = "object"
 ASKED: Final = "asked"
+CLAIM: Final = "claim"
+EXISTED: Final = "existed"
 CANCELLED: Final = "cancelled"
 DIVERGED: Final = "diverged"
 KEPT: Final = "kept"
@@ -40,6 +42,8 @@ _KINDS: Final = {
         WAIT,
         OBJECT,
         ASKED,
+        CLAIM,
+        EXISTED,
         CANCELLED,
         WINNER,
         UNSEEN,

@@ -20,6 +20,7 @@ from tallystick.workflows.decorator import Workflow, workflows_in
 from tallystick.workflows.execution import UNDER_TEST, UnderTest
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import WorkflowStore
+from tallystick.workflows.value_waits import compare
 from tallystick.workflows.values import RunInfo, RunStatus
 
 SKIPPED_WAITS: Final = 1000
@@ -114,9 +115,17 @@ class _Driver:
                 runs = [each async for each in self._client.runs(status=_UNENDED)]
                 if await self._run.status() not in _UNENDED:
                     return []
-                if not any(map(self._is_busy, runs)):
+                if any(map(self._is_busy, runs)) or await self._will_wake():
+                    await executed.wait()
+                elif runs == [each async for each in self._client.runs(status=_UNENDED)] and not executed.is_set():
                     return runs
-                await executed.wait()
+
+    async def _will_wake(self) -> bool:
+        """Return whether the node is about to wake a run whose awaited value has come."""
+        store = WorkflowStore(calls_of(self._client), _NAME, "")
+        waiting = [run async for page in store.pages("", "", "", [RunStatus.WAITING]) for run in page.runs]
+        found = [(each, await compare(store, each)) for run in waiting for each in run.conditions]
+        return any(now.value or now.exists != condition.has_existed for condition, now in found)
 
     def _is_busy(self, run: RunInfo) -> bool:
         if run.workflow not in self._workflows or run.behind:

@@ -184,6 +184,7 @@ class RunInfo(_message.Message):
     WANTS_MESSAGE_FIELD_NUMBER: _builtins.int
     QUESTIONS_FIELD_NUMBER: _builtins.int
     AWAITED_FIELD_NUMBER: _builtins.int
+    CONDITIONS_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     OUTPUTS_FIELD_NUMBER: _builtins.int
     OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
@@ -265,6 +266,10 @@ class RunInfo(_message.Message):
     @_builtins.property
     def awaited(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunName]: ...
     @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValueCondition]:
+        """one that the caller may not read is empty"""
+
+    @_builtins.property
     def unreported(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """it is done, and its usage lacks these figures of its budget"""
 
@@ -295,6 +300,7 @@ class RunInfo(_message.Message):
         wants_message: _builtins.bool = ...,
         questions: _abc.Iterable[_builtins.str] | None = ...,
         awaited: _abc.Iterable[Global___RunName] | None = ...,
+        conditions: _abc.Iterable[Global___ValueCondition] | None = ...,
         token: _builtins.str = ...,
         outputs: _builtins.int = ...,
         output_bytes: _builtins.int = ...,
@@ -313,7 +319,7 @@ class RunInfo(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "cancel", b"cancel", "cancel_detail", b"cancel_detail", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "unreported", b"unreported", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "cancel", b"cancel", "cancel_detail", b"cancel_detail", "conditions", b"conditions", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "unreported", b"unreported", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -367,6 +373,7 @@ class RunResponse(_message.Message):
     IS_TIME_UNKNOWN_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     HAS_CALLER_FIELD_NUMBER: _builtins.int
+    CAN_WAIT_FOR_VALUES_FIELD_NUMBER: _builtins.int
     CAN_CANCEL_DESCENDANTS_FIELD_NUMBER: _builtins.int
     now_unix_ms: _builtins.int
     is_paused: _builtins.bool
@@ -380,6 +387,8 @@ class RunResponse(_message.Message):
     """of a replayed StartRun: the time for which the run was planned, if that is known"""
     has_caller: _builtins.bool
     """of a replayed StartRun: another caller is connected that executes only this run"""
+    can_wait_for_values: _builtins.bool
+    """all nodes know `SuspendRunRequest.conditions`"""
     can_cancel_descendants: _builtins.bool
     """all nodes know `CancelRunRequest.descendants`"""
     @_builtins.property
@@ -398,11 +407,12 @@ class RunResponse(_message.Message):
         is_time_unknown: _builtins.bool = ...,
         at_unix_ms: _builtins.int = ...,
         has_caller: _builtins.bool = ...,
+        can_wait_for_values: _builtins.bool = ...,
         can_cancel_descendants: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "can_cancel_descendants", b"can_cancel_descendants", "has_caller", b"has_caller", "has_later_writes", b"has_later_writes", "header", b"header", "is_paused", b"is_paused", "is_time_unknown", b"is_time_unknown", "now_unix_ms", b"now_unix_ms", "replayed", b"replayed", "run", b"run"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "can_cancel_descendants", b"can_cancel_descendants", "can_wait_for_values", b"can_wait_for_values", "has_caller", b"has_caller", "has_later_writes", b"has_later_writes", "header", b"header", "is_paused", b"is_paused", "is_time_unknown", b"is_time_unknown", "now_unix_ms", b"now_unix_ms", "replayed", b"replayed", "run", b"run"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1712,6 +1722,191 @@ class WatchPauseResponse(_message.Message):
 Global___WatchPauseResponse: _TypeAlias = WatchPauseResponse  # noqa: Y015
 
 @_typing.final
+class ValueCondition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    BRANCH_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    DIFFERS_FIELD_NUMBER: _builtins.int
+    HAS_EXISTED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """of an agent or a context"""
+    branch: _builtins.str
+    """of the agent; empty for a context"""
+    path: _builtins.str
+    """a JSON Pointer; a missing value counts as null"""
+    digest: _builtins.bytes
+    """16 bytes of the SHA-256 of a value as canonical JSON, with whole numbers as integers"""
+    differs: _builtins.bool
+    """the condition is met by every other value"""
+    has_existed: _builtins.bool
+    """whether the agent or context existed at the last comparison"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        branch: _builtins.str = ...,
+        path: _builtins.str = ...,
+        digest: _builtins.bytes = ...,
+        differs: _builtins.bool = ...,
+        has_existed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch", b"branch", "differs", b"differs", "digest", b"digest", "has_existed", b"has_existed", "name", b"name", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ValueCondition: _TypeAlias = ValueCondition  # noqa: Y015
+
+@_typing.final
+class ValueRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    @_builtins.property
+    def condition(self) -> Global___ValueCondition: ...
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        condition: Global___ValueCondition | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ValueRequest: _TypeAlias = ValueRequest  # noqa: Y015
+
+@_typing.final
+class CompareValueResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    EXISTS_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    exists: _builtins.bool
+    """of the agent or context"""
+    value: _builtins.bytes
+    """JSON; empty unless it meets the condition"""
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        exists: _builtins.bool = ...,
+        value: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exists", b"exists", "header", b"header", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompareValueResponse: _TypeAlias = CompareValueResponse  # noqa: Y015
+
+@_typing.final
+class WatchValueResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    SHOULD_COMPARE_FIELD_NUMBER: _builtins.int
+    should_compare: _builtins.bool
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        should_compare: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "should_compare", b"should_compare"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WatchValueResponse: _TypeAlias = WatchValueResponse  # noqa: Y015
+
+@_typing.final
+class FindOpenRunsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    NUMBERS_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    @_builtins.property
+    def numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """at most 1,000"""
+
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        numbers: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace", "numbers", b"numbers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindOpenRunsRequest: _TypeAlias = FindOpenRunsRequest  # noqa: Y015
+
+@_typing.final
+class FindOpenRunsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class RetriesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    RETRIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def retries(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """of the open runs, by their numbers"""
+
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        retries: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "retries", b"retries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindOpenRunsResponse: _TypeAlias = FindOpenRunsResponse  # noqa: Y015
+
+@_typing.final
 class TakeMessageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1784,6 +1979,7 @@ class SuspendRunRequest(_message.Message):
     WANTS_MESSAGE_FIELD_NUMBER: _builtins.int
     QUESTIONS_FIELD_NUMBER: _builtins.int
     RUNS_FIELD_NUMBER: _builtins.int
+    CONDITIONS_FIELD_NUMBER: _builtins.int
     KNOWS_CANCEL_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
@@ -1806,6 +2002,8 @@ class SuspendRunRequest(_message.Message):
     def questions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def runs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValueCondition]: ...
     def __init__(
         self,
         *,
@@ -1816,6 +2014,7 @@ class SuspendRunRequest(_message.Message):
         wants_message: _builtins.bool = ...,
         questions: _abc.Iterable[_builtins.str] | None = ...,
         runs: _abc.Iterable[_builtins.int] | None = ...,
+        conditions: _abc.Iterable[Global___ValueCondition] | None = ...,
         knows_cancel: _builtins.bool = ...,
         actor: _builtins.str = ...,
         ends: _builtins.int = ...,
@@ -1823,7 +2022,7 @@ class SuspendRunRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "ends", b"ends", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "conditions", b"conditions", "ends", b"ends", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

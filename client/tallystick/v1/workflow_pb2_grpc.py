@@ -141,6 +141,21 @@ class WorkflowServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.WatchPauseRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_workflow__pb2.WatchPauseResponse.FromString,
                 _registered_method=True)
+        self.CompareValue = channel.unary_unary(
+                '/tallystick.v1.WorkflowService/CompareValue',
+                request_serializer=tallystick_dot_v1_dot_workflow__pb2.ValueRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_workflow__pb2.CompareValueResponse.FromString,
+                _registered_method=True)
+        self.WatchValue = channel.unary_stream(
+                '/tallystick.v1.WorkflowService/WatchValue',
+                request_serializer=tallystick_dot_v1_dot_workflow__pb2.ValueRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_workflow__pb2.WatchValueResponse.FromString,
+                _registered_method=True)
+        self.FindOpenRuns = channel.unary_unary(
+                '/tallystick.v1.WorkflowService/FindOpenRuns',
+                request_serializer=tallystick_dot_v1_dot_workflow__pb2.FindOpenRunsRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_workflow__pb2.FindOpenRunsResponse.FromString,
+                _registered_method=True)
         self.TakeMessage = channel.unary_unary(
                 '/tallystick.v1.WorkflowService/TakeMessage',
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.TakeMessageRequest.SerializeToString,
@@ -302,6 +317,27 @@ class WorkflowServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CompareValue(self, request, context):
+        """Compares a value of an agent or a context, as a majority has it, with a condition.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WatchValue(self, request, context):
+        """Says when this node's copy meets the condition, or when the agent or context is created or deleted.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FindOpenRuns(self, request, context):
+        """Says which runs are open, and so still hold the tasks that they have claimed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def TakeMessage(self, request, context):
         """Takes the first message, if there is one, and stores it as the result of a step in the same entry.
         """
@@ -429,6 +465,21 @@ def add_WorkflowServiceServicer_to_server(servicer, server):
                     servicer.WatchPause,
                     request_deserializer=tallystick_dot_v1_dot_workflow__pb2.WatchPauseRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_workflow__pb2.WatchPauseResponse.SerializeToString,
+            ),
+            'CompareValue': grpc.unary_unary_rpc_method_handler(
+                    servicer.CompareValue,
+                    request_deserializer=tallystick_dot_v1_dot_workflow__pb2.ValueRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_workflow__pb2.CompareValueResponse.SerializeToString,
+            ),
+            'WatchValue': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchValue,
+                    request_deserializer=tallystick_dot_v1_dot_workflow__pb2.ValueRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_workflow__pb2.WatchValueResponse.SerializeToString,
+            ),
+            'FindOpenRuns': grpc.unary_unary_rpc_method_handler(
+                    servicer.FindOpenRuns,
+                    request_deserializer=tallystick_dot_v1_dot_workflow__pb2.FindOpenRunsRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_workflow__pb2.FindOpenRunsResponse.SerializeToString,
             ),
             'TakeMessage': grpc.unary_unary_rpc_method_handler(
                     servicer.TakeMessage,
@@ -1015,6 +1066,87 @@ class WorkflowService(object):
             '/tallystick.v1.WorkflowService/WatchPause',
             tallystick_dot_v1_dot_workflow__pb2.WatchPauseRequest.SerializeToString,
             tallystick_dot_v1_dot_workflow__pb2.WatchPauseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CompareValue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.WorkflowService/CompareValue',
+            tallystick_dot_v1_dot_workflow__pb2.ValueRequest.SerializeToString,
+            tallystick_dot_v1_dot_workflow__pb2.CompareValueResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchValue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/tallystick.v1.WorkflowService/WatchValue',
+            tallystick_dot_v1_dot_workflow__pb2.ValueRequest.SerializeToString,
+            tallystick_dot_v1_dot_workflow__pb2.WatchValueResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FindOpenRuns(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.WorkflowService/FindOpenRuns',
+            tallystick_dot_v1_dot_workflow__pb2.FindOpenRunsRequest.SerializeToString,
+            tallystick_dot_v1_dot_workflow__pb2.FindOpenRunsResponse.FromString,
             options,
             channel_credentials,
             insecure,

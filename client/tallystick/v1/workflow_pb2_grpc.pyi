@@ -71,6 +71,12 @@ class WorkflowServiceStub:
     """Says when an inbox has a message."""
     WatchPause: _grpc.UnaryStreamMultiCallable[_workflow_pb2.WatchPauseRequest, _workflow_pb2.WatchPauseResponse]
     """Says when a pause of an agent is asked for."""
+    CompareValue: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.ValueRequest, _workflow_pb2.CompareValueResponse]
+    """Compares a value of an agent or a context, as a majority has it, with a condition."""
+    WatchValue: _grpc.UnaryStreamMultiCallable[_workflow_pb2.ValueRequest, _workflow_pb2.WatchValueResponse]
+    """Says when this node's copy meets the condition, or when the agent or context is created or deleted."""
+    FindOpenRuns: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.FindOpenRunsRequest, _workflow_pb2.FindOpenRunsResponse]
+    """Says which runs are open, and so still hold the tasks that they have claimed."""
     TakeMessage: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.TakeMessageRequest, _workflow_pb2.TakeMessageResponse]
     """Takes the first message, if there is one, and stores it as the result of a step in the same entry."""
     SuspendRun: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.SuspendRunRequest, _workflow_pb2.RunResponse]
@@ -120,6 +126,12 @@ class WorkflowServiceAsyncStub(WorkflowServiceStub):
     """Says when an inbox has a message."""
     WatchPause: _aio.UnaryStreamMultiCallable[_workflow_pb2.WatchPauseRequest, _workflow_pb2.WatchPauseResponse]  # type: ignore[assignment]
     """Says when a pause of an agent is asked for."""
+    CompareValue: _aio.UnaryUnaryMultiCallable[_workflow_pb2.ValueRequest, _workflow_pb2.CompareValueResponse]  # type: ignore[assignment]
+    """Compares a value of an agent or a context, as a majority has it, with a condition."""
+    WatchValue: _aio.UnaryStreamMultiCallable[_workflow_pb2.ValueRequest, _workflow_pb2.WatchValueResponse]  # type: ignore[assignment]
+    """Says when this node's copy meets the condition, or when the agent or context is created or deleted."""
+    FindOpenRuns: _aio.UnaryUnaryMultiCallable[_workflow_pb2.FindOpenRunsRequest, _workflow_pb2.FindOpenRunsResponse]  # type: ignore[assignment]
+    """Says which runs are open, and so still hold the tasks that they have claimed."""
     TakeMessage: _aio.UnaryUnaryMultiCallable[_workflow_pb2.TakeMessageRequest, _workflow_pb2.TakeMessageResponse]  # type: ignore[assignment]
     """Takes the first message, if there is one, and stores it as the result of a step in the same entry."""
     SuspendRun: _aio.UnaryUnaryMultiCallable[_workflow_pb2.SuspendRunRequest, _workflow_pb2.RunResponse]  # type: ignore[assignment]
@@ -292,6 +304,30 @@ class WorkflowServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_workflow_pb2.WatchPauseResponse], _abc.AsyncIterator[_workflow_pb2.WatchPauseResponse]]:
         """Says when a pause of an agent is asked for."""
+
+    @_abc_1.abstractmethod
+    def CompareValue(
+        self,
+        request: _workflow_pb2.ValueRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_workflow_pb2.CompareValueResponse, _abc.Awaitable[_workflow_pb2.CompareValueResponse]]:
+        """Compares a value of an agent or a context, as a majority has it, with a condition."""
+
+    @_abc_1.abstractmethod
+    def WatchValue(
+        self,
+        request: _workflow_pb2.ValueRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_workflow_pb2.WatchValueResponse], _abc.AsyncIterator[_workflow_pb2.WatchValueResponse]]:
+        """Says when this node's copy meets the condition, or when the agent or context is created or deleted."""
+
+    @_abc_1.abstractmethod
+    def FindOpenRuns(
+        self,
+        request: _workflow_pb2.FindOpenRunsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_workflow_pb2.FindOpenRunsResponse, _abc.Awaitable[_workflow_pb2.FindOpenRunsResponse]]:
+        """Says which runs are open, and so still hold the tasks that they have claimed."""
 
     @_abc_1.abstractmethod
     def TakeMessage(

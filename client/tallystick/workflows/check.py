@@ -150,7 +150,9 @@ class _DryExecution(Execution):
         self._replay.control = self._dry = _DryControl(run, store, *parts)
         self._replay.divergence.decide = None
         self._limit_s, self._has_tried_write = checker.limit_s, False
-        awaits = run.wants_message or run.questions or run.awaited or run.due_unix_ms > found.now_unix_ms
+        awaits = (
+            run.wants_message or run.questions or run.awaited or run.conditions or run.due_unix_ms > found.now_unix_ms
+        )
         self._was_waiting = run.status == workflow_pb2.RUN_STATUS_WAITING and bool(awaits) and not run.cancel
 
     async def check(self) -> RunCheck:

@@ -25,14 +25,14 @@ from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Suspended
-from tallystick.workflows.waits import RECEIVE, SLEEP
+from tallystick.workflows.waits import RECEIVE, SLEEP, WAIT_FOR
 
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""
 
 EDIT_CONTEXT: Final = "agent.edit_context"
 READ_CONTEXT: Final = "agent.read_context"
-WAITS: Final = frozenset({RECEIVE, SLEEP, "run.result", "agent.results", ASK})
+WAITS: Final = frozenset({RECEIVE, SLEEP, WAIT_FOR, "run.result", "agent.results", ASK})
 _COUNTED: Final = frozenset(
     {RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read", EDIT_CONTEXT, READ_CONTEXT}
 )

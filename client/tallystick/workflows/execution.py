@@ -18,7 +18,7 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
@@ -31,7 +31,7 @@ from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking
 from tallystick.runs.identity import NAMED_STEP, NOTE, ONCE
 from tallystick.runs.log import AgentLog, EarlierStep
-from tallystick.runs.notes import DIVERGED
+from tallystick.runs.notes import DIVERGED, Note
 from tallystick.runs.pitfalls import cleaned_up_while_waiting
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import Question
@@ -79,6 +79,16 @@ class Blocking(NamedTuple):
 
     agent: Callable[[Any], object]
     submit: Submit[JSON]
+
+
+class HeldClaim(Protocol):
+    """A task that the run has claimed. `run_claims.py` implements it."""
+
+    def forgotten_after(self, errors: list[BaseException]) -> list[Note]:
+        """Return the note of its release if one of these errors has caused that, so that a retry takes it again."""
+
+    async def run_has_ended(self, *, may_retry: bool) -> None:
+        """Free the task for older clients, which don't look at the run."""
 
 
 class UnderTest(NamedTuple):
@@ -134,6 +144,7 @@ class Execution:
         self.is_strict: Final = is_strict or workflow.strict
         self.is_free_of_pause: Final = stored.is_free_of_pause
         self.children: Final = FailedChildren(self.store, stored)
+        self.claims: Final[list[HeldClaim]] = []
         self.is_end_stored = False
         self._was_stopped = self._has_given_up = False
         self._writer = Writer(self.store.calls, self.store.namespace, stored.token, lambda: lease.is_lost)
@@ -391,6 +402,8 @@ class Execution:
             cleaned_up_while_waiting(cleanup)
         failures = scope.failures.that_ended(self.cancellation.as_raised(error))
         ending = [note for failure in failures for note in failure.notes]
+        errors = [*scope.failures.chain(error), *(failure.error for failure in failures)]
+        ending += [note for claim in self.claims for note in claim.forgotten_after(errors)]
         forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)
         children = {} if isinstance(error, GiveUp) else await self.children.that_ended(failures)
         await self._replay.notes.write()
@@ -445,6 +458,11 @@ class Execution:
         for warning in budget_warnings(ended.run):
             logger.warning("%s", warning)
         self.is_end_stored, self._writer.token = True, ""
+        if self.claims:
+            with suppress(TallystickError, TimeoutError):
+                async with asyncio.timeout(RELEASE_TIMEOUT_S):
+                    for claim in self.claims:
+                        await claim.run_has_ended(may_retry=status == workflow_pb2.RUN_STATUS_FAILED)
 
     async def _store_suspension(self, request: workflow_pb2.SuspendRunRequest) -> None:
         request.agent.CopyFrom(self.store.ref(self.agent[1]))

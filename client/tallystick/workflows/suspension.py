@@ -53,6 +53,7 @@ class Wait:
     runs: tuple[int, ...] = ()
     ends: int = 1
     wakes_on_failure: bool = False
+    condition: workflow_pb2.ValueCondition | None = None
 
 
 class Suspension:
@@ -102,7 +103,8 @@ class Suspension:
     def needs_worker(self) -> bool:
         """False while it cannot be suspended though it waits for another run, which may need this place."""
         return not (
-            self._readers or any(wait.runs for wait in (self.waits if self._awake_looks else self._inner_waits))
+            self._readers
+            or any(wait.runs or wait.condition for wait in (self.waits if self._awake_looks else self._inner_waits))
         )
 
     def press(self) -> None:
@@ -305,6 +307,7 @@ class Suspension:
         self.suspend(
             wake_unix_ms=1 if self._held or is_at_work else min(times, default=0),
             wants_message=any(wait.wants_message for wait in waits),
+            conditions=[wait.condition for wait in waits if wait.condition],
             questions=[wait.question for wait in waits if wait.question],
             runs=list({number: None for wait in waits for number in wait.runs}),
             ends=min((wait.ends for wait in waits if wait.runs), default=0),  # No wait can be over after fewer.

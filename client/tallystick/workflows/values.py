@@ -293,6 +293,12 @@ def _detail(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> 
         return why_unserved(run.workflow, run.takers)
     awaited = [
         *(["a message"] if run.wants_message else []),
+        *(
+            f"a value at {each.path!r} of {'agent' if each.branch else 'context'} {each.name}"
+            if each.name
+            else "a value that you may not read"
+            for each in run.conditions[:1]
+        ),
         *(f"the answer to question {each}" for each in run.questions[:1]),
         *(
             (f"run {each.id} of agent {each.agent}" if each.id else "a run that you may not read")

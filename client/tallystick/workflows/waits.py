@@ -38,6 +38,7 @@ _Came: TypeAlias = Callable[[], Awaitable[int]] | None
 
 RECEIVE: Final = "agent.receive"
 SLEEP: Final = "agent.sleep"
+WAIT_FOR: Final = "agent.wait_for"
 
 _LONGEST_NAP_S: Final = 60.0
 """A sleep looks at cluster time again after this long, since the worker's clock may drift."""

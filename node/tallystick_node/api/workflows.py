@@ -16,7 +16,7 @@ from tallystick._rpc.call_limits import CUT_OFF_S, RUNS_READ
 from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner, Unavailable
 from tallystick.v1 import common_pb2, workflow_pb2_grpc
 from tallystick.v1 import workflow_pb2 as pb
-from tallystick_node.api import calls, messages
+from tallystick_node.api import calls, messages, value_waits
 from tallystick_node.api.calls import Context
 from tallystick_node.api.fleet import FleetMethods
 from tallystick_node.api.headers import Headers
@@ -30,6 +30,7 @@ from tallystick_node.encoding.steps import completed_mutation, step_begun_mutati
 from tallystick_node.peers.workers import LiveWorkers
 from tallystick_node.services.cron import next_time_unix_ms
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items
+from tallystick_node.services.value_changes import ValueChanges
 from tallystick_node.services.workflow_changes import PROGRESS_S, WorkflowChanges
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.queries import StateQueries
@@ -64,11 +65,18 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     add_to = workflow_pb2_grpc.add_WorkflowServiceServicer_to_server
 
     def __init__(
-        self, log: ReplicatedLog, reads: StateQueries, headers: Headers, changes: WorkflowChanges, workers: LiveWorkers
+        self,
+        log: ReplicatedLog,
+        reads: StateQueries,
+        headers: Headers,
+        changes: WorkflowChanges,
+        values: ValueChanges,
+        workers: LiveWorkers,
     ) -> None:
         super().__init__(log, reads, headers, workers)
         self._rows = reads.workflows
         self._changes = changes
+        self._values = values
         changes.is_cut_off = lambda: headers.make().age_ms >= CUT_OFF_S * 1000
         self._callers = Counter[int]()
         """The open streams of callers of `Agent.run`, by the numbers of their runs."""
@@ -405,6 +413,29 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         async for is_true in self._until(target, partial(self._is_held, target), context):
             yield pb.WatchPauseResponse(header=self._headers.make(), is_asked=is_true)
 
+    @calls.unary
+    async def CompareValue(self, request: pb.ValueRequest, context: Context) -> pb.CompareValueResponse:
+        response = await value_waits.compare(self._values, request, calls.timeout_s(context))
+        response.header.CopyFrom(self._headers.make())
+        return response
+
+    @calls.streaming
+    async def WatchValue(self, request: pb.ValueRequest, context: Context) -> AsyncIterator[pb.WatchValueResponse]:
+        await self._log.catch_up(calls.timeout_s(context))
+        async with aclosing(value_waits.watch(self._values, self._changes, request)) as news:
+            async for is_true in news:
+                yield pb.WatchValueResponse(header=self._headers.make(), should_compare=is_true)
+
+    @calls.unary
+    async def FindOpenRuns(self, request: pb.FindOpenRunsRequest, context: Context) -> pb.FindOpenRunsResponse:
+        checks.check_count("numbers", len(request.numbers), RUNS_READ)
+        await self._log.catch_up(calls.timeout_s(context))
+        found = self._read(lambda: [self._rows.run_numbered(min(each, MAX_INTEGER)) for each in request.numbers])
+        unended = [run for run in found if run and run.namespace == request.namespace and not run.status.has_ended]
+        return pb.FindOpenRunsResponse(
+            header=self._headers.make(), retries={run.number: run.retries for run in unended}
+        )
+
     async def _until(self, target: Target, condition: Callable[[], bool], context: Context) -> AsyncIterator[bool]:
         """Yield False whenever the client needs a sign of life, and finally True."""
         await self._log.catch_up(calls.timeout_s(context))
@@ -456,6 +487,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             tuple(request.runs),
             request.knows_cancel,
             calls.actor(context, request.actor),
+            conditions=tuple(value_waits.condition_of(each).text for each in request.conditions),
             ends=request.ends if self._is_upgraded else 0,
             wakes_on_failure=request.wakes_on_failure and self._is_upgraded,
         )
@@ -548,6 +580,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             is_paused=self._rows.is_paused,
             replayed=replayed,
             is_time_unknown=not self._log.knows_time,
+            can_wait_for_values=self._log.version >= Since.VALUE_WAITS,
             can_cancel_descendants=self._is_upgraded,
         )
 
@@ -596,6 +629,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         for kind, name in rows.waits(run.number)[:_AWAITED_SHOWN] if run.status is RunStatus.WAITING else ():
             if kind is WaitKind.MESSAGE:
                 info.wants_message = True
+            elif kind is WaitKind.VALUE:
+                info.conditions.append(value_waits.message_of(name))
             elif kind is WaitKind.QUESTION:
                 info.questions.append(name.split("/", 2)[2])
             elif (awaited := rows.run_numbered(int(name))) is not None:

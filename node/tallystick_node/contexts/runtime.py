@@ -18,6 +18,7 @@ from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.interfaces import Documents, OnEarly, WorkerStatus
 from tallystick_node.contexts.replication.exchange import ContextExchange, fetch_edits
 from tallystick_node.contexts.replication.outgoing_stream import LinkDependencies
+from tallystick_node.contexts.services.awaited_values import AwaitedValues
 from tallystick_node.contexts.services.cursor_changes import CursorChanges
 from tallystick_node.contexts.services.documents import DocumentService
 from tallystick_node.contexts.services.epoch_compaction import EpochCompaction, StaleSealTask
@@ -119,6 +120,7 @@ class ContextRuntime:
         self.run_edits = RunEdits(
             registry, self.merged, self.hub, self.exchange.compare, self.exchange.fetch_edits, voters, cluster.version
         )
+        self.awaited = AwaitedValues(registry, self.merged, self.hub, self.run_edits)
         self._seals = StaleSealTask(registry, node_id=node_id, leads=cluster.leads, clock=host.clock)
 
     def report(self) -> cluster_pb2.ContextsStatus | None:

@@ -37,7 +37,7 @@ from tallystick_node.core import (
 )
 from tallystick_node.core.hashing import pack_u64
 from tallystick_node.core.types import Applied, Refusal
-from tallystick_node.core.workflows import inbox, output, runs, schedules, uploads
+from tallystick_node.core.workflows import conditions, inbox, output, runs, schedules, uploads
 from tallystick_node.core.workflows.records import WorkflowEvent, WorkflowTables
 from tallystick_node.versions import Since
 
@@ -193,12 +193,14 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
             runs.SuspendRun,
             runs.suspend,
             Since.WORKFLOWS,
+            conditions=Since.VALUE_WAITS,
             ends=Since.RUN_LIFECYCLE,
             wakes_on_failure=Since.RUN_LIFECYCLE,
         ),
         _command(runs.EndRun, runs.end, Since.WORKFLOWS, has_given_up=Since.RUN_LIFECYCLE),
         _command(runs.CancelRun, runs.cancel, Since.WORKFLOWS, descendants=Since.RUN_LIFECYCLE),
         _command(runs.PassOnChanges, runs.pass_on_changes, Since.WORKFLOWS),
+        _command(conditions.WakeRuns, conditions.wake_runs, Since.VALUE_WAITS),
         _command(runs.RetryRun, runs.retry, Since.WORKFLOWS),
         _command(runs.ResumeRuns, runs.resume, Since.WORKFLOWS),
         _command(runs.RemoveEndedRuns, runs.remove_ended, Since.WORKFLOWS, keeps_needed=Since.RUN_LIFECYCLE),

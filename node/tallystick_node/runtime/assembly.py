@@ -75,6 +75,7 @@ from tallystick_node.services.retention.log_reader import LogReader
 from tallystick_node.services.retention.task import RetentionTask
 from tallystick_node.services.run_removal import RunRemovalTask
 from tallystick_node.services.schema_checks import SchemaChecks
+from tallystick_node.services.value_changes import ValueChanges
 from tallystick_node.services.workflow_changes import PassOnTask, WorkflowChanges
 from tallystick_node.snapshots.catch_up import CatchUp, Parts
 from tallystick_node.snapshots.source import SnapshotCopies
@@ -117,7 +118,7 @@ class NodeParts:
         self._build_guard()
         self._build_tasks()
         self._build_links(on_removed)
-        self._applier.listeners.extend((self.erased_files, self._registry, self.workflow_changes))
+        self._applier.listeners.extend((self.erased_files, self._registry, self.workflow_changes, self.value_changes))
         self._applier.lease_listeners.append(self.lease_expiry)
         self._build_snapshots()
         self.auto_join = AutoJoin(
@@ -232,6 +233,8 @@ class NodeParts:
         )
         self._registry = ContextRegistry(self._log, self.database.reads.contexts, self.time.unix_ms)
         self.contexts = ContextRuntime(config, host, self._registry, self._cluster_view())
+        self.value_changes = ValueChanges(self._log, self.database.reads, self.contexts.awaited.read)
+        self.contexts.awaited.listen(self.value_changes.on_change)
         self.links = PeerLinks(
             self._local,
             {},
@@ -341,7 +344,7 @@ class NodeParts:
             self.maintenance,
             ErasureServicer(log, reads, headers, self.replica, self.erased_files, self._config, self._host.files),
             ReadServicer(log, reads, headers),
-            WorkflowServicer(log, reads, headers, self.workflow_changes, self.workers),
+            WorkflowServicer(log, reads, headers, self.workflow_changes, self.value_changes, self.workers),
         ]
         return ClientServer(self._host, servicers, self._config.max_concurrent_calls, self.guard, self._interceptors)
 

@@ -158,6 +158,7 @@ class Node:
         tasks.start("leases", parts.lease_expiry.run)
         tasks.start("payloads", parts.payload_collection.run, restarts=True)
         tasks.start("runs", parts.run_removal.run, restarts=True)
+        tasks.start("value changes", parts.value_changes.run, restarts=True)
         tasks.start("run changes", parts.run_changes.run, restarts=True)
         tasks.start("retention", parts.retention_task.run, restarts=True)
         tasks.start("checkpoints", self._sync_state_regularly)

@@ -85,6 +85,10 @@ class WorkflowChanges:
                         if waiting := self._waiting.get(workers := (namespace, agent[:end], workflow)):
                             self._tell(workers, len(waiting) if is_for_all else _WORKERS_TOLD_FIRST)
 
+    def wake(self, subject: Subject) -> None:
+        """End the waits for a subject whose changes the caller follows."""
+        self._wake([subject])
+
     def close(self) -> None:
         """End all streams."""
         self._is_closed = True

@@ -172,6 +172,7 @@ async def openings(node):
         "WatchChanged": {**IN, "observed": {"logs": [{"agent": "one", "seq": 999}]}},
         "WatchInbox": ONE,
         "WatchPause": ONE,
+        "WatchValue": {**IN, "condition": {"name": "one", "branch": "main", "has_existed": True}},
         "WatchWork": {"work": TEAM},
     }
 

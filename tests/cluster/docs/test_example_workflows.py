@@ -122,29 +122,31 @@ async def test_a_research_team_finishes_after_a_worker_and_the_leader_are_killed
             main = programs.start("examples.research.team", "bees", "the life of bees")
 
             await until(lambda: server.count("fact 20?"), "the last question is being answered", within_s=90)
-            finished = [run.agent async for run in client.runs(status="done")]
-            (last,) = [run async for run in client.runs(agent="bees/19")]
+            async with client.context("bees") as plan:
+                claims = await plan.board("tasks").claims()
+            finished = [int(task) for task, claim in claims.items() if claim.is_finished]
+            (last,) = [run async for run in client.runs(agent=claims["20"].run.agent)]
             process_of(last.worker, workers).kill()
             cluster.kill(await cluster.wait_for_leader())
-            calls = {name: server.count(f"fact {int(name.split('/')[1]) + 1}?") for name in finished}
+            calls = {number: server.count(f"fact {number}?") for number in finished}
             server.release()
             await until(lambda: main.poll() is not None, "the report is written", within_s=90)
 
             assert main.returncode == 0
             assert "Write a report on the life of bees from these 20 findings." in programs.output
+            for child in [run async for run in client.runs(prefix="bees/")]:
+                await client.agent(child.agent).get_run(child.id).result(timeout_s=90)
             runs = {run.agent: run async for run in client.runs()}
             async with client.context("bees") as plan:
                 written = plan.to_json()
     asked = [f"What is fact {number}?" for number in range(1, 21)]
-    assert written == {
-        "status": dict.fromkeys(asked, "done"),
-        "findings": {question: f"Here is my answer to: {question}" for question in asked},
-    }
-    assert [run.status for run in runs.values()] == ["done"] * 21
-    assert runs["bees/19"].recoveries >= 1
+    assert list(written["tasks"].values()) == [{"question": question, "status": "done"} for question in asked]
+    assert sorted(written["findings"]) == sorted(f"Here is my answer to: {question}" for question in asked)
+    assert [run.status for run in runs.values()] == ["done"] * 7
+    assert runs[last.agent].recoveries >= 1
     assert server.count("List 20") == 1
     assert server.count("fact 2?") >= 2 and server.count("fact 3?") >= 2
-    assert calls and calls == {name: server.count(f"fact {int(name.split('/')[1]) + 1}?") for name in finished}
+    assert calls and calls == {number: server.count(f"fact {number}?") for number in finished}
 
 
 async def test_the_model_is_a_fake_one_unless_an_address_is_set(monkeypatch):

@@ -207,6 +207,16 @@ CASES: list[Case] = [
     *_cases(
         "GetRuns", {**IN, "runs": [{"agent": "one"}, {"agent": "two"}]}, named("read", "one"), named("read", "two")
     ),
+    *_cases("CompareValue WatchValue", {**IN, "condition": {"name": "one", "branch": "main"}}, named("read", "one")),
+    *_cases(
+        "SuspendRun",
+        {**ONE, "conditions": [{"name": "two", "branch": "main"}]},
+        named("write", "one"),
+        named("read", "two"),
+        variant="value",
+    ),
+    *_cases("CompareValue", {**IN, "condition": {"name": "one"}}, named("read", "one", "contexts"), variant="context"),
+    *_cases("FindOpenRuns", IN, anything("read")),
     *_cases("TakeMessage", ONE, named("write", "one"), named("read", "one")),
     *_cases("ListWorkers GetUsage", IN, whole("read")),
     *_cases("ListRuns ListSchedules GetBacklog", TEAM, prefixed("read", "team/")),

@@ -4,6 +4,7 @@ from tallystick import Agent
 from tallystick.agents.workflow_agent import WorkflowAgent
 
 RECORD_THEMSELVES = {
+    *("claim", "wait_for"),
     *("edit_context", "read_context"),
     "results",
     *("ask", "first", "now", "random_id", "receive", "run", "schedule", "send", "sleep", "start", "unschedule"),

@@ -32,6 +32,7 @@ VERSIONS = {
     "SetAccess": (3, 3),
     "EraseAgent": (4, 5),
     "SuspendRun": (7, 8),
+    "WakeRuns": (8, 8),
     **dict.fromkeys(["StartRun", "ClaimRuns", "CancelRun", "AddOutput", "RemoveEndedRuns"], (7, 8)),
     "EndRun": (7, 8),
     **dict.fromkeys(["RetryRun", "ResumeRuns"], (7, 7)),

@@ -47,7 +47,7 @@ from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn
 from tallystick_node.core.teams import ContextCursor, DeleteTeamCheckpoint, TakeTeamCheckpoint
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import LogRecord, RememberedKey, Target
-from tallystick_node.core.workflows import inbox, output, runs, schedules
+from tallystick_node.core.workflows import conditions, inbox, output, runs, schedules
 from tallystick_node.core.workflows.records import OutputEvent, OutputKind, RunStatus
 from tallystick_node.encoding.commands import (
     batch_commands,
@@ -172,10 +172,11 @@ SAMPLES = [
         budgets=(b'{"d":1}', b""),
         begun_first=True,
     ),
-    runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me", 2, True),
+    runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me", 2, True, ("c2", "c1")),
     runs.EndRun(7, AGENT, 2, 3, RunStatus.FAILED, b"[1]", 4, ("s2", "s1"), "me", True),
     runs.CancelRun(7, AGENT, "r", True, "me", True),
     runs.PassOnChanges(7),
+    conditions.WakeRuns(7, "demo", "c1"),
     runs.RetryRun(7, AGENT, "r", 2),
     runs.ResumeRuns(7),
     runs.RemoveEndedRuns(7, 2, 3, True),

@@ -1,7 +1,7 @@
 """Typed views of a context's roots: maps, lists, texts, counters, sets, registers and task boards."""
 
 from tallystick.contexts.views.board import BoardView
-from tallystick.contexts.views.claims import Claim, ClaimInfo
+from tallystick.contexts.views.claims import Claim
 from tallystick.contexts.views.counter import CounterView
 from tallystick.contexts.views.list import ListView
 from tallystick.contexts.views.map import MapView
@@ -12,6 +12,7 @@ from tallystick.contexts.views.text import TextView
 from tallystick.contexts.views.text_anchor import TextAnchor
 from tallystick.contexts.views.values import Value, ValueLike
 from tallystick.contexts.views.views import Views
+from tallystick.workflows.claim_table import ClaimInfo
 
 __all__ = [
     "BoardView",

@@ -13,10 +13,11 @@ from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from typing import Final, cast
 
 from tallystick._rpc.repeating import if_undecided
-from tallystick.contexts.views.claims import Claim, ClaimInfo, Claims, check_task
+from tallystick.contexts.views.claims import Claim, Claims, check_task
 from tallystick.contexts.views.kinds import ADDED, REMOVED, Kind, board_tasks, task_of
 from tallystick.contexts.views.root import MapRoot, ReplicaAccess, View, read_items
 from tallystick.contexts.views.values import Value, ValueLike, check_key, child, normalise, read_value
+from tallystick.workflows.claim_table import ClaimInfo
 
 OPEN: Final = "open"
 """Status of a task that was added without one."""
@@ -113,6 +114,9 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
     async def claim(self, task: str, *, ttl_s: float = 30.0, timeout_s: float | None = None) -> Claim:
         """Claim a task exclusively for `ttl_s` seconds, by a majority. The task need not be on the board.
 
+        Inside a step, a later attempt at the same call takes the claim back at once. `Agent.claim` holds a task
+        for a whole run.
+
         Raises:
             Conflict: `TASK_CLAIMED`: another client has claimed or finished it. The metadata has its `actor`, its
                 `epoch`, and the end of the claim by its clock (`until_unix_ms`); others can claim the task 5
@@ -151,7 +155,9 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         )
 
     async def claims(self, *, timeout_s: float | None = None) -> dict[str, ClaimInfo]:
-        """Return the latest claim of each task, as known to a majority. Expired claims are included.
+        """Return the latest claim of each task, as known to a majority.
+
+        Expired claims are included, but not those that have ended with their runs.
 
         Raises:
             Unavailable: no majority answers.

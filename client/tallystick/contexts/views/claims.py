@@ -1,8 +1,6 @@
 """Exclusive claims of tasks, stored in the replicated log: one client at a time holds a task, even in a partition.
 
-The claims of a board are the state of an agent named `claims/<guid>/<root>`: `{task: {"holder", "actor", "epoch",
-"until_unix_ms"}}`. Each operation does a linearizable read, then appends with the `seq` that it read. Of two concurrent
-claims one is refused, and reads again. Without a majority, tasks can't be claimed, renewed or released.
+`workflows/claim_table.py` stores them.
 
 - A claim expires. Its holder counts `ttl_s` on its monotonic clock from before the request, and should check `is_held`
   before each exclusive step. Others treat the claim as expired when their clock is `MARGIN_S` past `until_unix_ms`. So
@@ -12,6 +10,7 @@ claims one is refused, and reads again. Without a majority, tasks can't be claim
 - The holder is one program, not an actor: neither two programs with the same actor nor two coroutines of one program
   share a claim. With a local store the holder's id is kept there, so a program that is started again can claim its task
   at once, with a higher epoch.
+- A claim inside a step names its attempt, so that a later attempt at the same call can take the task at once.
 - Claims are committed, but a task's status is merged, so a client may claim a task before it learns that it was done.
   `finish` prevents that: it sets `until_unix_ms` to `NEVER`, and the task can't be claimed again.
 - A claim whose response was lost (`Undecided`) can be repeated through the same board; otherwise it expires.
@@ -21,59 +20,39 @@ claims one is refused, and reads again. Without a majority, tasks can't be claim
 
 from __future__ import annotations
 
-import hashlib
-import re
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from types import TracebackType
-from typing import Final, NoReturn, Protocol, Self
+from typing import Final, Protocol, Self
 from weakref import WeakValueDictionary
 
 from tallystick import ops
-from tallystick._model.json import JSON, JSONLike, pointer
-from tallystick._model.log import Appended, Consistency, Operation, Snapshot
+from tallystick._model.digests import digest_of
+from tallystick._model.json import pointer
+from tallystick._model.log import Operation
 from tallystick._rpc.cancellation import Background
 from tallystick._rpc.repeating import AS_IT_IS, if_undecided
 from tallystick.contexts.views.values import SAFE_INT, check_text
-from tallystick.errors import Conflict, Invalid, Overloaded, Reason, StaleOwner
-
-MARGIN_S: Final = 5.0
-"""Clock difference between two machines up to which they never hold a claim at once, in seconds."""
+from tallystick.errors import Conflict, Invalid, Reason, StaleOwner
+from tallystick.runs.log import AgentLog
+from tallystick.runs.scope import CURRENT
+from tallystick.workflows.claim_table import (
+    NEVER,
+    Change,
+    ClaimInfo,
+    ClaimsLog,
+    ClaimTable,
+    check_task_name,
+    entry,
+    raise_claimed,
+)
+from tallystick.workflows.store import WorkflowStore
 
 MAX_TTL_S: Final = 24 * 3600.0
 """Longest duration of a claim, in seconds. It can be renewed."""
 
-NEVER: Final = SAFE_INT
-"""`until_unix_ms` of a finished task."""
-
 _UNREACHED_SEQ: Final = 2**53 - 1
 _LET_EXPIRE: Final = "The claim expires by itself. To end it sooner, call the board's `release` with its epoch."
-ATTEMPTS: Final = 64
-"""Number of attempts of an operation when other clients change the claims at the same time."""
-
-TASK_CHARS: Final = 256
-"""Maximum length of a task name, in characters."""
-
-_FITTING: Final = re.compile(r"[A-Za-z0-9._:@-]{1,64}")
-
-
-class ClaimsLog(Protocol):
-    """The agent whose state contains the claims."""
-
-    async def rehydrate(
-        self, *, tail: int, consistency: Consistency | None = None, timeout_s: float | None = None
-    ) -> Snapshot:
-        """See `Agent.rehydrate`."""
-
-    async def append(
-        self,
-        *operations: Operation,
-        cause: str = "",
-        expected_seq: int | None = None,
-        idempotency_key: str | None = None,
-        timeout_s: float | None = None,
-    ) -> Appended:
-        """See `Agent.append`."""
 
 
 class Clocks(Protocol):
@@ -84,33 +63,6 @@ class Clocks(Protocol):
 
     def unix_ms(self) -> int:
         """Return the time in milliseconds since 1970."""
-
-
-@dataclass(frozen=True, slots=True)
-class ClaimInfo:
-    """A claim as stored in the log.
-
-    Attributes:
-        actor: actor that claimed the task.
-        holder: id of the board that claimed it; a client has one for each board.
-        epoch: fencing token, which is the `seq` at which the task was claimed, plus the floor of a restored cluster.
-        until_unix_ms: end of the claim, by its holder's clock.
-    """
-
-    task: str
-    actor: str
-    holder: str
-    epoch: int
-    until_unix_ms: int
-
-    @property
-    def is_finished(self) -> bool:
-        """Whether the task is finished, so that it can't be claimed again."""
-        return self.until_unix_ms == NEVER
-
-    def has_ended(self, now_unix_ms: int) -> bool:
-        """Return whether others may claim the task at this time, which is so from 5 s after the end of the claim."""
-        return now_unix_ms > self.until_unix_ms + MARGIN_S * 1000
 
 
 class Claim:
@@ -207,6 +159,11 @@ class Attempt:
     """A running call of `claim`. `is_over`: its caller was cancelled, or it has returned."""
 
     is_over: bool = False
+    of_step: tuple[int, ...] = ()
+
+    def follows(self, held: ClaimInfo) -> bool:
+        """Return whether an earlier attempt at the calling step has made a claim."""
+        return held.attempt[:1] == self.of_step[:1] and held.attempt < self.of_step
 
 
 class Claims:
@@ -216,7 +173,7 @@ class Claims:
         log: agent whose state contains them.
         holder: a unique id of this board.
         background: finishes and releases claims whose callers were cancelled.
-        epoch_floor: returns the number above which new epochs must be, given the group of a revision.
+        epoch_floor, runs: as for `ClaimTable`.
     """
 
     def __init__(
@@ -228,8 +185,9 @@ class Claims:
         holder: str,
         background: Background | None = None,
         epoch_floor: Callable[[int], int] = lambda _group: 0,
+        runs: WorkflowStore | None = None,
     ) -> None:
-        self._epoch_floor = epoch_floor
+        self._table = ClaimTable(log, epoch_floor, runs)
         self.clocks = clocks
         self._background = background or Background()
         self._log = log
@@ -242,7 +200,7 @@ class Claims:
 
     async def claim_or_release(self, task: str, ttl_s: float, timeout_s: float | None) -> Claim:
         """Claim a task; see `BoardView.claim`. If the caller is cancelled, the claim is released."""
-        attempt = Attempt()
+        attempt = Attempt(of_step=_attempt_at_step())
         try:
             return await self._background.finish(self.claim(task, ttl_s, timeout_s, attempt), Claim.release)
         finally:
@@ -251,15 +209,15 @@ class Claims:
     async def claim(self, task: str, ttl_s: float, timeout_s: float | None, attempt: Attempt | None = None) -> Claim:
         """Claim a task; see `BoardView.claim`."""
         _checked_ttl(ttl_s)
+        attempt = attempt or Attempt()
         held = self._held.get(task)
         if isinstance(held, Claim) and held.is_held:
-            await self._end_if_released(held, timeout_s)
+            await self._end_if_released(held, attempt, timeout_s)
             held = self._held.get(task)
         if isinstance(held, Claim) and held.is_held:
-            _raise_claimed(ClaimInfo(task, self._actor, self._holder, held.epoch, 0), "this program")
+            raise_claimed(ClaimInfo(task, self._actor, self._holder, held.epoch, 0), "this program")
         if isinstance(held, Attempt) and not held.is_over:
-            _raise_claimed(ClaimInfo(task, self._actor, self._holder, 0, 0), "this program")
-        attempt = attempt or Attempt()
+            raise_claimed(ClaimInfo(task, self._actor, self._holder, 0, 0), "this program")
         self._held[task] = attempt
         try:
             claim = await self._claim(task, ttl_s, timeout_s, attempt)
@@ -279,10 +237,9 @@ class Claims:
         """Renew a claim; see `Claim.renew`."""
 
         def step(_: int, held: ClaimInfo | None) -> Operation:
-            epoch = self._check_epoch(held, claim)
-            if held is not None and held.is_finished:
+            if (own := self._own(held, claim)).is_finished:
                 raise StaleOwner(f"the task {claim.task!r} is finished", metadata={"task": claim.task})
-            return self._entry(claim.task, epoch, self._end_of(ttl_s))
+            return entry(replace(own, until_unix_ms=self._end_of(ttl_s)))
 
         await self._step(claim.task, "renew", step, timeout_s)
 
@@ -290,7 +247,7 @@ class Claims:
         """Finish a task; see `Claim.finish`."""
 
         def step(_: int, held: ClaimInfo | None) -> Operation:
-            return self._entry(claim.task, self._check_epoch(held, claim), NEVER)
+            return entry(replace(self._own(held, claim), until_unix_ms=NEVER))
 
         await self._step(claim.task, "finish", step, timeout_s)
 
@@ -314,7 +271,7 @@ class Claims:
             return ops.delete(pointer(task))
 
         try:
-            is_done = await self._append(task, "release" if epoch else "reopen", step, timeout_s, key) is not None
+            is_done = await self._table.change(task, "release" if epoch else "reopen", step, timeout_s, key) is not None
         except Invalid as error:
             if error.reason is not Reason.KEY_REUSED:
                 raise
@@ -326,19 +283,17 @@ class Claims:
 
     async def all(self, timeout_s: float | None) -> dict[str, ClaimInfo]:
         """Return all claims; see `BoardView.claims`."""
-        snapshot = await self._log.rehydrate(tail=0, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
-        return claims_in(snapshot.state)
+        return await self._table.all(timeout_s)
 
     def forget(self, claim: Claim) -> None:
         """Remove a claim that ended."""
         if self._held.get(claim.task) is claim:
             del self._held[claim.task]
 
-    async def _end_if_released(self, claim: Claim, timeout_s: float | None) -> None:
-        """End a claim that another program has ended in the log."""
-        snapshot = await self._log.rehydrate(tail=0, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
-        info = _info(snapshot.state, claim.task)
-        if info is None or not self._is(info, claim):
+    async def _end_if_released(self, claim: Claim, attempt: Attempt, timeout_s: float | None) -> None:
+        """End a claim that another program has ended in the log, or that an earlier attempt at this step has left."""
+        info = (await self.all(timeout_s)).get(claim.task)
+        if info is None or not self._is(info, claim) or attempt.follows(info):
             claim.end()
 
     async def _claim(self, task: str, ttl_s: float, timeout_s: float | None, attempt: Attempt) -> Claim:
@@ -348,10 +303,10 @@ class Claims:
             nonlocal ends_at_s
             if attempt.is_over:
                 return None
-            if held is not None and not self._may_take(held):
-                _raise_claimed(held, repr(held.actor))
+            if held is not None and not self._may_take(held, attempt):
+                raise_claimed(held, held.who)
             ends_at_s = self.clocks.clock() + ttl_s
-            return self._entry(task, epoch, self._end_of(ttl_s))
+            return entry(ClaimInfo(task, self._actor, self._holder, epoch, self._end_of(ttl_s), None, attempt.of_step))
 
         epoch = await self._step(task, "claim", step, timeout_s)
         return Claim(self, task, epoch or 0, ends_at_s)
@@ -368,79 +323,28 @@ class Claims:
             return error.reason is Reason.KEY_REUSED
         raise AssertionError("an append beyond the end of the log was applied")
 
-    async def _step(
-        self,
-        task: str,
-        word: str,
-        step: Callable[[int, ClaimInfo | None], Operation | None],
-        timeout_s: float | None,
-    ) -> int | None:
-        """Do as `_append`, for a call that takes no key."""
+    async def _step(self, task: str, word: str, step: Change, timeout_s: float | None) -> int | None:
+        """Do as `ClaimTable.change`, for a call that takes no key."""
         with if_undecided(_LET_EXPIRE if word == "release" else AS_IT_IS):
-            return await self._append(task, word, step, timeout_s, None)
+            return await self._table.change(task, word, step, timeout_s, None)
 
-    async def _append(
-        self,
-        task: str,
-        word: str,
-        step: Callable[[int, ClaimInfo | None], Operation | None],
-        timeout_s: float | None,
-        key: str | None,
-    ) -> int | None:
-        """Append what `step` returns for the next epoch and the current claim. Return that epoch, or None for None."""
-        for _ in range(ATTEMPTS):
-            snapshot = await self._log.rehydrate(tail=0, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
-            epoch = self._epoch_floor(snapshot.revision.group) + snapshot.seq + 1
-            operation = step(epoch, _info(snapshot.state, task))
-            if operation is None:
-                return None
-            try:
-                await self._log.append(
-                    operation,
-                    cause=f"{word}:{task}"[:TASK_CHARS],
-                    expected_seq=snapshot.seq,
-                    idempotency_key=key,
-                    timeout_s=timeout_s,
-                )
-            except Conflict:
-                continue  # another client changed the claims: read them again
-            return epoch
-        raise Overloaded(
-            f"other clients changed the claims {ATTEMPTS} times during this call; retry", metadata={"task": task}
-        )
-
-    def _may_take(self, held: ClaimInfo) -> bool:
+    def _may_take(self, held: ClaimInfo, attempt: Attempt) -> bool:
         if held.is_finished:
             return False
-        return held.holder == self._holder or held.has_ended(self.clocks.unix_ms())
+        return held.holder == self._holder or attempt.follows(held) or held.has_ended(self.clocks.unix_ms())
 
-    def _check_epoch(self, held: ClaimInfo | None, claim: Claim) -> int:
-        """Return the claim's epoch, or raise `StaleOwner` if the log has another claim of the task."""
+    def _own(self, held: ClaimInfo | None, claim: Claim) -> ClaimInfo:
+        """Return the claim's entry, or raise `StaleOwner` if the log has another claim of the task."""
         if held is None or not self._is(held, claim):
-            who = f"{held.actor!r} has" if held is not None else "nobody has"
+            who = f"{held.who} has" if held is not None else "nobody has"
             raise StaleOwner(f"{who} claimed the task {claim.task!r}", metadata={"task": claim.task})
-        return claim.epoch
+        return held
 
     def _end_of(self, ttl_s: float) -> int:
         return self.clocks.unix_ms() + int(ttl_s * 1000)
 
-    def _entry(self, task: str, epoch: int, until_unix_ms: int) -> Operation:
-        entry: dict[str, JSONLike] = {
-            "holder": self._holder,
-            "actor": self._actor,
-            "epoch": epoch,
-            "until_unix_ms": until_unix_ms,
-        }
-        return ops.set(pointer(task), entry)
-
     def _is(self, held: ClaimInfo, claim: Claim) -> bool:
         return held.holder == self._holder and held.epoch == claim.epoch
-
-
-def claims_agent(guid: bytes, root: str) -> str:
-    """Return the name of the agent that stores the claims of a board."""
-    fits = _FITTING.fullmatch(root) is not None
-    return f"claims/{guid.hex()}/{root if fits else 'sha256:' + hashlib.sha256(root.encode()).hexdigest()[:32]}"
 
 
 def check_task(task: str, path: str) -> str:
@@ -449,13 +353,7 @@ def check_task(task: str, path: str) -> str:
     Raises:
         Invalid: `INVALID_NAME`, unless it has 1 to `TASK_CHARS` characters and no `/`.
     """
-    plain = check_text(task, path)
-    if not 1 <= len(plain) <= TASK_CHARS or "/" in plain:
-        raise Invalid(
-            f"not a valid task name: {plain!r:.80}; use 1 to {TASK_CHARS} characters without '/'",
-            reason=Reason.INVALID_NAME,
-        )
-    return plain
+    return check_task_name(check_text(task, path))
 
 
 def _checked_ttl(ttl_s: float) -> float:
@@ -464,30 +362,15 @@ def _checked_ttl(ttl_s: float) -> float:
     return ttl_s
 
 
-def _raise_claimed(held: ClaimInfo, who: str) -> NoReturn:
-    raise Conflict(
-        f"the task {held.task!r} is {'finished' if held.is_finished else 'claimed'} by {who}; "
-        + ("call board.reopen to let it be claimed again" if held.is_finished else "board.release ends a claim"),
-        reason=Reason.TASK_CLAIMED,
-        metadata={
-            "task": held.task,
-            "actor": held.actor,
-            "epoch": str(held.epoch),
-            "until_unix_ms": str(held.until_unix_ms),
-        },
-    )
-
-
-def claims_in(state: JSON) -> dict[str, ClaimInfo]:
-    """Return the claims by task, given the state of the agent that `claims_agent` names."""
-    found = (_info(state, task) for task in (state if isinstance(state, Mapping) else ()))
-    return {info.task: info for info in found if info is not None}
-
-
-def _info(state: JSON, task: str) -> ClaimInfo | None:
-    """Return the claim of a task, or None if there is none or it is malformed."""
-    match state.get(task) if isinstance(state, dict) else None:
-        case {"holder": str(holder), "actor": str(actor), "epoch": int(epoch), "until_unix_ms": int(until_unix_ms)}:
-            return ClaimInfo(task, actor, holder, epoch, until_unix_ms)
-        case _:
-            return None
+def _attempt_at_step() -> tuple[int, ...]:
+    """Return a number for the calling step's call, followed by numbers that rise with each of its attempts."""
+    scope = CURRENT.get()
+    if (
+        scope is None
+        or not scope.inside
+        or scope.run.has_ended
+        or not isinstance(log := scope.run.replay.log, AgentLog)
+    ):
+        return ()
+    call = int(digest_of([scope.run.effect_seed, *scope.run.agent, scope.inside]), 16) % SAFE_INT
+    return call, log.agent.epoch, *(each.attempt for each in scope.chain[1:])

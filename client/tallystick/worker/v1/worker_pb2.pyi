@@ -698,22 +698,32 @@ class AsJson(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
     CONTENT_FIELD_NUMBER: _builtins.int
+    AS_VIEWS_FIELD_NUMBER: _builtins.int
+    ROOTS_FIELD_NUMBER: _builtins.int
     content: _builtins.bytes
     """if set, convert this update instead"""
+    as_views: _builtins.bool
+    """show the current roots as the views of a client do"""
     @_builtins.property
     def id(self) -> _peer_pb2.ContextId: ...
     @_builtins.property
     def at(self) -> _context_pb2.At: ...
+    @_builtins.property
+    def roots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with `as_views`: only these, unless it is empty"""
+
     def __init__(
         self,
         *,
         id: _peer_pb2.ContextId | None = ...,
         at: _context_pb2.At | None = ...,
         content: _builtins.bytes = ...,
+        as_views: _builtins.bool = ...,
+        roots: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "id", b"id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "content", b"content", "id", b"id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_views", b"as_views", "at", b"at", "content", b"content", "id", b"id", "roots", b"roots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -207,6 +207,21 @@ def _watch_work(request: Any) -> Sequence[Need]:
     return (*_named_or_prefix(request.work, WRITE, READ), *holders)
 
 
+def _condition(namespace: str, condition: Any) -> Need:
+    if condition.branch:
+        return _agent_need(READ, namespace, condition.name, condition)
+    return Need(READ, namespace, condition.name, Kind.CONTEXT)
+
+
+def _value(request: Any) -> Sequence[Need]:
+    return (_condition(request.namespace, request.condition),)
+
+
+def _suspend_run(request: Any) -> Sequence[Need]:
+    """A run learns something about a value by being woken."""
+    return (*_agent(WRITE)(request), *(_condition(request.agent.namespace, each) for each in request.conditions))
+
+
 def _with_runs(needs: Needs, namespace_of: Callable[[Any], str] = lambda request: request.agent.namespace) -> Row:
     """The row of a method that returns runs. They name their parents and the runs that they wait for."""
 
@@ -214,15 +229,19 @@ def _with_runs(needs: Needs, namespace_of: Callable[[Any], str] = lambda request
         try:
             if (permissions := caller.permissions()) is None:
                 return
-            readable = permissions.in_namespace(READ, namespace_of(request)).agents
+            granted = permissions.in_namespace(READ, namespace_of(request))
+            readable, contexts = granted.agents, granted.contexts
         except Denied:  # Its token has just expired, but it must still learn the outcome of its write.
-            readable = Scope()
+            readable = contexts = Scope()
         for run in response.runs if hasattr(response, "runs") else (response.run,):
             if run.HasField("parent") and run.parent.agent not in readable:
                 run.ClearField("parent")
             for awaited in run.awaited:
                 if awaited.agent not in readable:
                     awaited.Clear()  # It still shows that the run waits for another one.
+            for condition in run.conditions:
+                if condition.name not in (readable if condition.branch else contexts):
+                    condition.Clear()
 
     return Row(needs, hide=hide)
 
@@ -345,7 +364,10 @@ RIGHTS: Final[Mapping[str, Row]] = {
         WatchInbox=_agent(READ),
         WatchPause=_describe_lease,
         TakeMessage=lambda request: (*_agent(WRITE)(request), *_agent(READ)(request)),
-        SuspendRun=_with_runs(_agent(WRITE)),
+        SuspendRun=_with_runs(_suspend_run),
+        CompareValue=_value,
+        WatchValue=_value,
+        FindOpenRuns=_any(READ),
         EndRun=_with_runs(_agent(WRITE)),
     ),
     **_rows("CausalityService", Compare=_compare, Changed=_changed, WatchChanged=_changed),

@@ -42,7 +42,11 @@ async def _claims(connection: Connection, name: str, board: str) -> None:
         [
             cell(claim.task),
             cell(claim.actor),
-            cell("finished") if claim.is_finished else time_cell(to_time(claim.until_unix_ms)),
+            cell("finished")
+            if claim.is_finished
+            else cell(f"the end of {claim.who}")
+            if claim.run
+            else time_cell(to_time(claim.until_unix_ms)),
             cell(claim.epoch),
         ]
         for claim in found.values()

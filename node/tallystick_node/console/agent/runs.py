@@ -36,7 +36,12 @@ OTHER_STEPS: Final = "steps:"
 """The key of the entry for the steps that belong to no run."""
 
 _START: Final = "agent.start"
-_WAITS: Final = {"ask": "(answer)", "agent.receive": "(message)", "agent.sleep": "(end of a sleep)"}
+_WAITS: Final = {
+    "ask": "(answer)",
+    "agent.receive": "(message)",
+    "agent.wait_for": "(awaited value)",
+    "agent.sleep": "(end of a sleep)",
+}
 _AGENT_CALLS: Final = (
     "read append append_many record update save checkpoint now random_id start send schedule unschedule"
 )

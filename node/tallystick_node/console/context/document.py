@@ -10,8 +10,10 @@ from nicegui import ui
 from nicegui.elements.mixins.text_element import TextElement
 
 from tallystick import JSON
+from tallystick._shared.calls import calls_of
 from tallystick.contexts import ClaimInfo, StoredContext
-from tallystick.contexts.views.claims import claims_agent, claims_in
+from tallystick.workflows.claim_table import claims_agent, current_claims
+from tallystick.workflows.store import WorkflowStore
 from tallystick_node.console import formats, limits
 from tallystick_node.console.context import wording
 from tallystick_node.console.context.authors import authors_dialog
@@ -89,8 +91,9 @@ class _RootView:
 def _keep_claims(view: View, board: _Board, agent: str) -> None:
     async def read() -> None:
         snapshot = await view.client.agent(agent).rehydrate(tail=0)
+        claims = await current_claims(snapshot.state, WorkflowStore(calls_of(view.client), view.client.namespace, ""))
         if not job.notice.is_deleted:
-            board.show_claims(claims_in(snapshot.state))
+            board.show_claims(claims)
 
     job = view.keep(read, every_s=limits.REFRESH_S)
 

@@ -74,7 +74,7 @@ def claim(info: ClaimInfo | None, now_unix_ms: int) -> tuple[str, Tone]:
         return f"finished by {actor(info.actor)}", "good"
     if info.has_ended(now_unix_ms):
         return f"claim of {actor(info.actor)} expired", "bad"
-    return f"claimed by {actor(info.actor)}", "warn"
+    return f"claimed by {actor(info.run.agent if info.run else info.actor)}", "warn"
 
 
 def plain_overlap(overlap: Overlap) -> Overlap:

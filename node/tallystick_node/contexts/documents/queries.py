@@ -13,7 +13,7 @@ from tallystick_node.contexts.documents.chunked_messages import ChunkedResponses
 from tallystick_node.contexts.documents.crdt import Crdt
 from tallystick_node.contexts.documents.database import DocumentDatabase
 from tallystick_node.contexts.documents.document_cache import DocumentCache, LoadedDocument
-from tallystick_node.contexts.documents.to_json import render
+from tallystick_node.contexts.documents.to_json import render, render_as_views
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.updates import delete_sets as deletions
 from tallystick_node.contexts.updates import state_vectors, validation
@@ -81,6 +81,8 @@ class DocumentReader:
         loaded = self._cache.open(ContextId.of(request.id))
         if request.HasField("at"):
             return self._outgoing.first(render(self.at(loaded, request.at)))
+        if request.as_views:
+            return self._outgoing.first(render_as_views(loaded.crdt, request.roots))
         data = self._outgoing.first(render(loaded.crdt))
         data.cursor.CopyFrom(cursor_of(loaded))
         return data

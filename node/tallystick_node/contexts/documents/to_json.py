@@ -22,7 +22,8 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from pycrdt import Array, Doc, Map, Text, XmlElement, XmlFragment, XmlText
 
-from tallystick.contexts.views.kinds import needs_exact_read
+from tallystick.contexts.views.kinds import Kind as ViewKind
+from tallystick.contexts.views.kinds import needs_exact_read, to_plain
 from tallystick.errors import Invalid, Reason
 from tallystick_node.contexts.documents.crdt import Crdt, call_pycrdt
 from tallystick_node.contexts.limits import DOCUMENT_BYTES
@@ -91,6 +92,22 @@ def render(crdt: Crdt, *, with_reserved: bool = False) -> bytes:
         separators=(",", ":"),
         allow_nan=False,
     ).encode()
+
+
+def render_as_views(crdt: Crdt, names: Sequence[str]) -> bytes:
+    """Return these roots, or all if none are given, as the JSON that a client's views show. Raises CrdtError."""
+
+    def shown() -> dict[str, object]:
+        roots, lists = roots_of(crdt), ListReadability(crdt)
+        with crdt.doc.transaction():
+            kinds = {} if roots.pop(RESERVED_ROOT, None) is None else _kinds(crdt)
+            return {
+                name: to_plain(ViewKind(kinds[name]) if kinds.get(name) in _ALL else None, _plain(roots[name], lists))
+                for name in names or roots
+                if name in roots
+            }
+
+    return json.dumps(call_pycrdt(shown)).encode()
 
 
 def to_json(crdt: Crdt, *, with_reserved: bool = False) -> dict[str, Json]:

@@ -170,6 +170,8 @@ class Subscribers:
 
     def __init__(self) -> None:
         self._open: dict[bytes, _Open] = {}
+        self.on_change: Callable[[bytes], None] = lambda _guid: None
+        """Gets the guid of each document that may have changed, whether it has subscribers or not."""
 
     def __len__(self) -> int:
         return sum(len(opened.subscribers) for opened in self._open.values())
@@ -192,6 +194,7 @@ class Subscribers:
 
     def push(self, document: ContextId, pushed: UpdateItem, sender: Subscription | None) -> None:
         """Deliver an update to all subscribers except its sender; after a gap in the numbers, make all resync."""
+        self.on_change(document.guid)
         opened = self._open.get(document.guid)
         if opened is None:
             return
@@ -205,6 +208,7 @@ class Subscribers:
 
     def require_resync(self, guid: bytes) -> None:
         """Make all subscribers of a document resync."""
+        self.on_change(guid)
         opened = self._open.get(guid)
         if opened is not None:
             opened.number = 0
@@ -213,6 +217,7 @@ class Subscribers:
 
     def move(self, document: ContextId, number: int, log: bytes = b"") -> None:
         """Move the subscribers of a document to its new epoch; `number` and `log` are those of `EpochItem`."""
+        self.on_change(document.guid)
         opened = self._open.get(document.guid)
         if opened is not None:
             opened.number = 0

@@ -6,7 +6,7 @@ Close the generators after use: that releases an answer in the worker that was n
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Collection
 from typing import NamedTuple
 
 from tallystick.errors import TallystickError
@@ -71,6 +71,12 @@ class DocumentQueries:
         """Yield the document, or the update in `content`, as JSON text. Raises as `DocumentWorker.ask`."""
         as_json = worker_pb2.AsJson(id=document.to_proto(), at=at, content=content)
         return self._parts(document, worker_pb2.Request(as_json=as_json))
+
+    async def as_views(self, document: ContextId, roots: Collection[str]) -> bytes:
+        """Return these roots, or all if none are given, as `Context.to_json` has them."""
+        as_json = worker_pb2.AsJson(id=document.to_proto(), as_views=True, roots=sorted(roots))
+        async with contextlib.aclosing(self._parts(document, worker_pb2.Request(as_json=as_json))) as parts:
+            return b"".join([part.data async for part in parts])
 
     async def _parts(self, document: ContextId, request: worker_pb2.Request) -> AsyncGenerator[ResponsePart, None]:
         first = (await self._hub.ask(document.guid, request)).data

@@ -70,9 +70,17 @@ class RunEdits:
             NotFound: the context does not exist.
             Unavailable: no majority answers, or the document is being compacted.
         """
-        record = await self._newest(request.context, caller)
+        async with self.agreed(request.context, caller) as record:
+            document = ContextId(record.guid, record.epoch)
+            known = request.state_vector if ContextId(request.guid, request.epoch) == document else b""
+            content, cursor = await self._documents.whole(document, known)
+        return record, split_response(content, cursor)
+
+    @contextlib.asynccontextmanager
+    async def agreed(self, ref: context_pb2.ContextRef, caller: Caller) -> AsyncGenerator[ContextRecord]:
+        """Let the block read all that a majority has. When it has ended, a majority has all that it has read."""
+        record = await self._newest(ref, caller)
         document = ContextId(record.guid, record.epoch)
-        known = request.state_vector if ContextId(request.guid, request.epoch) == document else b""
         async with self._turn(record, caller):
             if not (ours := await self._digest(document, self._hub.node_id)):
                 await self._documents.described(record)  # That gives a new document its initial content.
@@ -83,11 +91,10 @@ class RunEdits:
                     is_agreed = await self._holds_for_majority(partial(self._has_digest, document, ours))
             if not is_agreed:
                 await self._catch_up(document)
-            content, cursor = await self._documents.whole(document, known)
+            yield record
             if not is_agreed or ours != await self._digest(document, self._hub.node_id):
                 # Peers acknowledge an update that adds nothing only once they have this node's whole log.
                 await self._merge(document, worker_pb2.Merge(update=_NO_UPDATE))
-        return record, split_response(content, cursor)
 
     async def edit(
         self, request: context_pb2.EditForRunRequest, caller: Caller

@@ -152,6 +152,8 @@ class WaitKind(enum.IntEnum):
     MESSAGE = 1
     QUESTION = 2
     RUN = 3
+    VALUE = 8
+    """The name of such a wait is the text of a `Condition`."""
 
 
 class Wait(NamedTuple):

@@ -179,6 +179,7 @@ class SuspendRun:
     Attributes:
         wake_unix_ms: the earliest time that it waits for, or `NEVER`.
         questions, runs: the ids of its questions, and the numbers of the runs that it waits for.
+        conditions: the texts of its `Condition`s.
         knows_cancel: its code has been given the cancel. Otherwise a cancel makes it due at once.
         ends: so many of `runs` must end to wake it; 0 means 1. With `wakes_on_failure`, one without a result is enough.
     """
@@ -195,11 +196,12 @@ class SuspendRun:
     actor: str = ""
     ends: int = 0
     wakes_on_failure: bool = False
+    conditions: tuple[str, ...] = ()
 
     def check(self) -> None:
         check_agent(self.target)
         check_numbers(number=self.number, wake_unix_ms=self.wake_unix_ms, runs=max(self.runs, default=0))
-        checks.check_count("waits", len(self.questions) + len(self.runs), limits.RUN_CALLS)
+        checks.check_count("waits", len(self.questions) + len(self.runs) + len(self.conditions), limits.RUN_CALLS)
         checks.check_count("ends", self.ends, len(set(self.runs)))
         for question in self.questions:
             check_label("question", question)
@@ -455,6 +457,7 @@ def suspend(tables: Tables, command: SuspendRun) -> Applied:
         *([Wait(WaitKind.MESSAGE, target.agent)] if command.wants_message else []),
         *(Wait(WaitKind.QUESTION, questions_prefix(target.agent) + each) for each in dict.fromkeys(command.questions)),
         *(Wait(WaitKind.RUN, str(each)) for each in dict.fromkeys(command.runs)),
+        *(Wait(WaitKind.VALUE, each) for each in dict.fromkeys(command.conditions)),
     ]
     seen = set[int]()
     for number in command.runs:
@@ -742,6 +745,8 @@ def _follow_lease(tables: Tables, event: LeaseEvent, now: int) -> list[Event]:
 def _is_over(tables: Tables, namespace: str, wait: Wait) -> bool:
     if wait.kind is WaitKind.MESSAGE:
         return tables.workflows.first_message(Target(namespace, wait.name)) is not None
+    if wait.kind is WaitKind.VALUE:  # The leader compares it once it is stored.
+        return False
     if wait.kind is WaitKind.QUESTION:
         log = tables.log(Target(namespace, wait.name))
         return log is None or log.seq >= ANSWERED_SEQ

@@ -178,6 +178,7 @@ class SqlWorkflowTables:
     Attributes:
         may_have_pending: whether cancels or wake-ups may be pending. It saves two queries after most changes, and
             whoever finds that there are none clears it.
+        new_conditions: the namespaces and texts of the conditions that were stored since a listener last took them.
         lost_workers: the runs whose loss of a worker has yet to be logged, and whether their leases have expired.
         ends: how many runs have ended since the node started, by namespace and workflow.
     """
@@ -195,6 +196,7 @@ class SqlWorkflowTables:
         self._changed_agents: dict[Target, set[WorkerNews]] | None = {}
         self.exist = self.may_have_pending = self.may_have_budgets = self._is_indexed = False
         self.woken = 0
+        self.new_conditions: Final = set[tuple[str, str]]()
         self.lost_workers: Final = deque[tuple[RunRecord, bool]](maxlen=_LOSSES_KEPT)
         self.ends: Final[dict[tuple[str, str], Counter[RunStatus]]] = {}
 
@@ -588,6 +590,19 @@ class SqlWorkflowTables:
         self._delete("run_waits", _WAITS, run.number)
         for kind, name in waits:
             self._put("run_waits", (run.number, int(kind), name, run.namespace))
+            if kind is WaitKind.VALUE:
+                self.new_conditions.add((run.namespace, name))
+
+    def all_conditions(self) -> Sequence[Sequence[Any]]:
+        """Return the namespace and the text of each condition that runs wait for."""
+        query = f"SELECT DISTINCT namespace, name FROM run_waits WHERE kind = {WaitKind.VALUE}"
+        return self._sql.rows(query) if self.exist else []
+
+    def conditions(self, namespace: str, prefix: str) -> Sequence[Sequence[Any]]:
+        """Return the texts of the conditions with a prefix, each with the number of its runs."""
+        which = f"namespace = ? AND kind = {WaitKind.VALUE} AND name > ? AND name < ?"
+        query = f"SELECT name, count(*) FROM run_waits WHERE {which} GROUP BY name ORDER BY name"
+        return self._sql.rows(query, (namespace, prefix, prefix + AFTER_ANY_NAME))
 
     def remove_wait(self, number: int, wait: Wait) -> None:
         self._delete("run_waits", "run = ? AND kind = ? AND name = ?", number, int(wait.kind), wait.name)

@@ -7,7 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from tallystick import Conflict, Invalid, Overloaded, Reason, StaleOwner, Unavailable, Undecided, ops
-from tallystick.contexts.views.claims import ATTEMPTS, MARGIN_S, MAX_TTL_S, Attempt, Claim, claims_agent
+from tallystick.contexts.views.claims import MAX_TTL_S, Attempt, Claim
+from tallystick.workflows.claim_table import ATTEMPTS, MARGIN_S, claims_agent
 from tests.unit.client.contexts.views.claims_log import Log, Program, now
 
 

@@ -1,0 +1,112 @@
+"""`Agent.wait_for`: a wait for a value in a context, or in the state of another agent."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, Protocol
+
+from tallystick._model.conversion import to_json
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON, check_text, decode, encode
+from tallystick._model.value_digest import value_digest
+from tallystick._shared.calls import calls_of
+from tallystick.errors import Invalid, NotFound, Reason, Unavailable
+from tallystick.runs.notes import EXISTED
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.retry import mark_final, mark_ordinary
+from tallystick.v1 import workflow_pb2 as pb
+from tallystick.workflows.execution import Execution
+from tallystick.workflows.store import WorkflowStore, milliseconds
+from tallystick.workflows.suspension import Wait
+from tallystick.workflows.waits import WAIT_FOR
+
+_UPGRADE_MS: Final = 10_000
+"""How often a run looks whether all nodes know this wait."""
+_LOOK_AGAIN_S: Final = 0.1
+"""The pause after a false alarm, such as that of a node which is behind."""
+
+
+class WaitTarget(Protocol):
+    """An agent or a context, of either client."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def client(self) -> Any: ...
+
+
+async def wait_for(
+    execution: Execution, target: WaitTarget, path: str, equals: object, differs_from: object, timeout_s: float | None
+) -> JSON:
+    """Return the value once it meets the condition. See `Agent.wait_for`."""
+    check_text(path=path)
+    if (equals is ...) == (differs_from is ...):
+        raise Invalid("agent.wait_for needs either equals= or differs_from=")
+    store, client = execution.store, getattr(target, "client", None)
+    if client is None or not store.is_same(WorkflowStore(calls_of(client), client.namespace, "")):
+        raise Invalid("agent.wait_for takes agent.client.context(name) or agent.client.agent(name) as its target")
+    branch = getattr(target, "branch", "")
+    if (target.name, branch) == execution.agent[1:]:
+        raise Invalid("a run cannot wait for the state of its own agent. Send it a message, and use agent.receive")
+    digest = value_digest(decode(encode(to_json(differs_from if equals is ... else equals))))
+    condition = pb.ValueCondition(name=target.name, branch=branch, path=path, digest=digest, differs=equals is ...)
+    identity: JSON = [target.name, branch, path, digest.hex(), condition.differs]
+    timeout_s = None if timeout_s is None else milliseconds("timeout_s", timeout_s) / 1000
+    return await execution.waits.recorded(WAIT_FOR, identity, timeout_s, partial(_value, execution, condition))
+
+
+async def compare(store: WorkflowStore, condition: pb.ValueCondition) -> pb.CompareValueResponse:
+    """Compare a condition with what a majority has."""
+    request = pb.ValueRequest(namespace=store.namespace, condition=condition)
+    return await store.read(lambda stub: stub.CompareValue, request)
+
+
+async def _value(execution: Execution, condition: pb.ValueCondition, wait: Wait) -> JSON:
+    await _until_upgraded(execution, wait)
+    store, notes, key = execution.store, execution.run.replay.notes, digest_of([wait.call, execution.retries])
+    what = f"{'agent' if condition.branch else 'context'} {condition.name!r}"
+    is_over, pause_s = wait.until_unix_ms == 0, 0.0
+    while True:
+        found = await compare(store, condition)
+        if not found.exists and notes.get(EXISTED, key):
+            reason = Reason.AGENT_NOT_FOUND if condition.branch else Reason.CONTEXT_NOT_FOUND
+            raise NotFound(f"{what} was deleted while run {execution.id!r} waited for it", reason=reason)
+        if found.value:
+            return decode(found.value)
+        if is_over:
+            error = TimeoutError(f"{what} did not get the awaited value at {condition.path!r} in time")
+            mark_final(error)
+            raise error
+        if found.exists and not notes.get(EXISTED, key):
+            notes.add(EXISTED, key, {})
+        condition.has_existed = found.exists
+        look = partial(_changed, store, condition, pause_s)
+        is_over, pause_s = not await execution.waits.waiting(replace(wait, condition=condition), look), _LOOK_AGAIN_S
+
+
+async def _changed(store: WorkflowStore, condition: pb.ValueCondition, pause_s: float) -> bool:
+    await asyncio.sleep(pause_s)
+    request = pb.ValueRequest(namespace=store.namespace, condition=condition)
+    async with aclosing(store.follow(lambda stub: stub.WatchValue, request, pb.WatchValueResponse)) as news:
+        while not (await anext(news)).should_compare:
+            pass
+    return True
+
+
+async def _until_upgraded(execution: Execution, wait: Wait) -> None:
+    """Sleep through a rolling upgrade. An older node would suspend the run without its condition."""
+    message = "agent.wait_for works only once all nodes are upgraded to the version of this client"
+    while not (own := await execution.store.get(execution.agent[1], execution.id, is_brief=True)).can_wait_for_values:
+        if wait.until_unix_ms is not None and wait.until_unix_ms <= own.now_unix_ms:
+            error = Unavailable(message, reason=Reason.BEHIND)
+            mark_ordinary(error)
+            raise error
+        warn_once(f"{message}, so the runs of workflow {execution.run.workflow} wait until then")
+        next_unix_ms = own.now_unix_ms + _UPGRADE_MS
+        await execution.waits.waiting(
+            replace(wait, until_unix_ms=min(next_unix_ms, wait.until_unix_ms or next_unix_ms))
+        )
