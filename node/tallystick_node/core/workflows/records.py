@@ -163,6 +163,7 @@ class Wait(NamedTuple):
     name: str
 
 
+@enum.unique
 class Mark(enum.IntEnum):
     """Numbers that only some runs have. They are stored like waits, and these values are part of the stored format.
 
@@ -189,7 +190,7 @@ class Mark(enum.IntEnum):
     """Its number of retries when it last ended with `GiveUp`."""
     UPLOADED_AT = 23
     """The times at which it has last stored chunks."""
-    UPLOADED = 24
+    UPLOADED = 31
     """The positions of the payloads that it has last created."""
 
 
