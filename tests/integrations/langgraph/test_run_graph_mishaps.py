@@ -1,8 +1,6 @@
 """`run_graph` after bad values, failing edges and deploys, and with work that LangGraph leaves running."""
 
-import asyncio
 import threading
-import time
 
 import pytest
 
@@ -24,12 +22,13 @@ import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import has_status
+from tests.wait import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
 DEPLOYED = {}
 EVENTS = []
-BOOKING = threading.Event()
+MAY_BOOK = threading.Event()
 
 
 class Script(BaseChatModel):
@@ -70,17 +69,15 @@ def pay():
 
 @tool
 def book():
-    """Books slowly."""
+    """Books once the test allows it."""
     count("begin")
-    BOOKING.set()
-    time.sleep(1)
+    assert MAY_BOOK.wait(WITHIN_S)
     count("end")
 
 
 @tool
 async def flaky():
     """Fails once."""
-    await asyncio.sleep(0.3)
     if count("flaky") == 1:
         raise ConnectionError
 
@@ -95,7 +92,7 @@ async def mishap(agent, text):
 async def ann(endpoints, namespace):
     DEPLOYED.clear()
     EVENTS.clear()
-    BOOKING.clear()
+    MAY_BOOK.clear()
     warn_once.cache_clear()
     async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(mishap):
         yield client.agent("ann")
@@ -187,12 +184,13 @@ async def test_tools_of_one_task_never_get_each_others_answers(ann):
     @tool
     async def small():
         """Asks at once."""
+        count("small")
         interrupt("Pay 1?")
 
     @tool
     async def large():
         """Asks later."""
-        await asyncio.sleep(0.3)
+        await until(lambda: "small" in EVENTS)
         interrupt("Pay 1,000?")
 
     with pytest.raises(tallystick.Invalid, match="answer"):
@@ -200,17 +198,31 @@ async def test_tools_of_one_task_never_get_each_others_answers(ann):
 
 
 async def test_a_tool_is_not_repeated_for_the_error_of_its_sibling(ann):
-    graph = create_agent(Script(replies=[calling("book", "flaky"), AIMessage("ok")]), [book, flaky])
-    await turn(ann, graph, tool_calls={"attempts": 2, "backoff": 0.001})
+    @tool
+    async def sibling():
+        """Fails while the booking is in progress."""
+        await until(lambda: "begin" in EVENTS)
+        await flaky.coroutine()
+
+    graph = create_agent(Script(replies=[calling("book", "sibling"), AIMessage("ok")]), [book, sibling])
+    run = await start(ann, graph, tool_calls={"attempts": 2, "backoff": 0.001})
+    await until(lambda: "flaky" in EVENTS)
+    assert await run.status() == "running"
+    MAY_BOOK.set()
+    await run.result(timeout_s=60)
     assert EVENTS.count("begin") == 1
 
 
 async def test_the_next_turn_waits_for_the_thread_of_a_cancelled_tool(ann):
     graph = create_agent(Script(replies=[calling("book"), calling("pay"), AIMessage("ok")]), [book, pay])
     run = await start(ann, graph)
-    assert await asyncio.to_thread(BOOKING.wait, 60)
+    await until(lambda: "begin" in EVENTS)
     await run.cancel()
-    await turn(ann, graph)
+    following = await start(ann, graph)
+    with pytest.raises(TimeoutError):
+        await following.result(timeout_s=0.5)
+    MAY_BOOK.set()
+    await following.result(timeout_s=60)
     assert EVENTS == ["begin", "end", "pay"]
 
 
