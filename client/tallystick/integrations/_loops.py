@@ -8,13 +8,22 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
+from datetime import date
+from enum import Enum
+from itertools import islice
+from numbers import Number
+from pathlib import PurePath
+from types import SimpleNamespace
 from typing import Any, Final, TypeAlias, TypedDict, cast
+from uuid import UUID
 from weakref import WeakKeyDictionary, WeakSet, ref
+
+from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -37,9 +46,13 @@ ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 HOOK_WARNING: Final = "hooks get the result of the tool {!r} as stored JSON or text, not as its object. Return JSON"
 
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
+_OUTLINED_VALUES: Final = 2000
+_SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)
 
-TALLIES: Final[ContextVar[tuple[tuple[Any, Any], ...]]] = ContextVar("tallystick_tool_usage", default=())
-"""For each tool around the code, the usage of its agent, and what the tool's subagents have added to that."""
+_TALLIES: Final[ContextVar[tuple[tuple[object, Callable[[Any], None]], ...]]] = ContextVar(
+    "tallystick_tool_usage", default=()
+)
+"""For each tool around the code, the usage of its agent, and the function that counts what subagents add to it."""
 SCOPES_WITH_LOOPS: Final[WeakSet[Scope]] = WeakSet()
 _open_loops: Final[set[tuple[Scope, str]]] = set()
 _series: Final[WeakKeyDictionary[Scope, dict[str, _Series]]] = WeakKeyDictionary()
@@ -216,9 +229,27 @@ def open_loop(
 
 
 @contextmanager
+def tallying(shared: object, count: Callable[[Any], None]) -> Iterator[None]:
+    """Pass to `count` what subagents in the block add to an agent's usage. A replay skips them, but needs the sum."""
+    around = _TALLIES.get()
+    _TALLIES.set((*around, (shared, count)))
+    try:
+        yield
+    finally:
+        _TALLIES.set(around)
+
+
+def tally(shared: object, added: object) -> None:
+    """Report to the tools around the caller that something was added to an agent's usage."""
+    for each, count in _TALLIES.get():
+        if each is shared:
+            count(added)
+
+
+@contextmanager
 def checked_tool(name: str, context: object) -> Iterator[None]:
     """In a tool's step, keep the tool's key from subagents, and warn if the agent's context or dependencies change."""
-    scope, around, before = _scope(), _framework_calls(), _contents(context)
+    scope, around, before = _scope(), _framework_calls(), outline(context)
     mark_effect = scope.on_key_read
 
     def on_key_read() -> None:
@@ -235,7 +266,7 @@ def checked_tool(name: str, context: object) -> Iterator[None]:
 
     scope.on_key_read = on_key_read
     yield
-    if _contents(context) != before:
+    if outline(context) != before:
         warn_once(
             f"the agent's context or dependencies have changed during the tool {name!r}. A replay skips a finished "
             "tool, so its change is gone after an approval or a restart. Return the data, or write it to the state"
@@ -250,10 +281,22 @@ def _framework_calls() -> list[object]:
     return [*calls, span] if span and span.span_data.type == "function" else calls
 
 
-def _contents(context: object) -> str:
-    with suppress(Exception):  # It can hold any object.
-        return repr(getattr(context, "__dict__", context))
-    return ""
+def outline(context: object) -> list[str]:
+    """Describe the plain data in an agent's context or dependencies, from the top down. Connections aren't entered."""
+    values, found = [getattr(context, "__dict__", context)], []
+    for value in values:
+        is_record = is_dataclass(value) or isinstance(value, BaseModel | SimpleNamespace)
+        data = getattr(value, "__dict__", value) if is_record else value
+        if is_dataclass(data):  # It has slots.
+            data = [getattr(data, each.name, None) for each in fields(data)]
+        if isinstance(data, dict | list | tuple | set | deque):
+            found.append(f"{len(data)} items")
+            if not isinstance(data, set):  # Its order differs between processes.
+                parts = data.items() if isinstance(data, dict) else data
+                values.extend(islice(parts, _OUTLINED_VALUES - len(values)))
+        else:
+            found.append(str(data) if isinstance(data, _SCALARS) else type(data).__name__)
+    return found
 
 
 def unsupported(name: str, what: str, remedy: str) -> Invalid:

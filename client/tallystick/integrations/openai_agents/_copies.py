@@ -29,7 +29,7 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
-from tallystick.integrations._loops import HOOK_WARNING, TALLIES, Loop, LoopOptions, checked_tool, unsupported
+from tallystick.integrations._loops import HOOK_WARNING, Loop, LoopOptions, checked_tool, tally, tallying, unsupported
 from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.values import Suspended
 
@@ -149,7 +149,7 @@ class DurableCopies:
 
         stored = await self.loop.call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
         self._replies += 1
-        _tally(self.usage, stored["usage"])
+        tally(self.usage, deserialize_usage(stored["usage"]))
         for position, item in enumerate(stored["output"]):
             self._places[item.get("call_id") or item.get("id")] = [self._replies, position]
         output = Response.model_construct(output=stored["output"]).output  # As OpenAI's client, it validates nothing.
@@ -195,11 +195,9 @@ class DurableCopies:
 
         async def attempt() -> object:
             nonlocal spent
-            TALLIES.set((*(around := TALLIES.get()), (context.usage, spent := spent or Usage())))
-            try:
+            spent = spent or Usage()
+            with tallying(context.usage, spent.add):
                 return await invoke() | ({"usage": serialize_usage(spent)} if spent.requests else {})
-            finally:
-                TALLIES.set(around)
 
         async def invoke() -> dict[str, object]:
             watched = set_function_tool_failure_error_function(copy.copy(tool), on_error)
@@ -220,8 +218,8 @@ class DurableCopies:
         stored = await self._in_tool(self.loop.call(f"tool/{tool.name}", place, attempt, retry, may_suspend=True))
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
-            context.usage.add(deserialize_usage(stored["usage"]))
-            _tally(context.usage, stored["usage"])
+            context.usage.add(skipped := deserialize_usage(stored["usage"]))
+            tally(context.usage, skipped)
         if "final" in stored:
             return TypeAdapter(final_type or Any).validate_json(json.dumps(stored["final"]))
         return stored["output"]
@@ -254,11 +252,6 @@ class DurableCopies:
     async def _approve_hosted(self, request: agents.MCPToolApprovalRequest) -> agents.MCPToolApprovalFunctionResult:
         call = request.data
         return {"approve": await self.loop.approve(self._places[call.id], call.name, _parsed(call.arguments))}
-
-
-def _tally(usage: object, added: dict[str, Any]) -> None:
-    for tally in (tally for shared, tally in TALLIES.get() if shared is usage):
-        tally.add(deserialize_usage(added))
 
 
 async def _judge(tool: FunctionTool, data: agents.ToolOutputGuardrailData) -> list[JSON]:

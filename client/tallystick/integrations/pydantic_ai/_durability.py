@@ -226,14 +226,14 @@ class _Step:
             if isinstance(kind, durable.CapabilityOperationId | durable.EventStreamHandlerId):  # They can have effects.
                 retry = self.options.tool
 
-        tallies, spent = _loops.TALLIES.get(), None
+        spent = None
 
         async def attempt() -> object:
             nonlocal spent
             spent = RunUsage()
-            _loops.TALLIES.set((*tallies, (ctx.usage, spent)))
+            checked = checked_tool(params.name, ctx.deps) if is_tool else nullcontext()
             try:
-                with durable.durable_unit_scope(), checked_tool(params.name, ctx.deps) if is_tool else nullcontext():
+                with durable.durable_unit_scope(), _loops.tallying(ctx.usage, spent.incr), checked:
                     result = await self.operation.handler(params)
             except Exception as error:
                 if retry.retry_on is None and durable.is_non_retryable(error):
@@ -241,8 +241,6 @@ class _Step:
                 if isinstance(error, FallbackExceptionGroup):
                     error.attempts = ()  # They can't be stored, and the agent would read them in a replay.
                 raise
-            finally:
-                _loops.TALLIES.set(tallies)
             if isinstance(reply := getattr(result, "response", result), ModelResponse):
                 self.options.report(reply.model_name or "", reply.usage.input_tokens, reply.usage.output_tokens)
                 if isinstance(kind, durable.ModelRequestId) and not kind.streaming:
@@ -262,8 +260,7 @@ class _Step:
         result = codec.load(stored)
         if isinstance(reply := getattr(result, "response", result), ModelResponse):
             added = RunUsage(requests=1) + reply.usage
-        for tally in (tally for shared, tally in tallies if shared is ctx.usage):
-            tally.incr(added)
+        _loops.tally(ctx.usage, added)
         return result
 
 
