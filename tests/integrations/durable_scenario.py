@@ -48,6 +48,12 @@ class ToolCall(NamedTuple):
     arguments: dict[str, int]
 
 
+class StatusError(Exception):
+    """The model raises it if the user's message is an HTTP status."""
+
+    status_code = property(lambda self: self.args[0])
+
+
 @dataclass
 class World:
     """What has happened outside the store. `finished` has the time at which each call of the model or a tool ended."""
@@ -72,6 +78,8 @@ async def model(messages):
     number = [0, *itertools.accumulate(map(len, script))].index(results)
     world.begun[text, number] += 1
     await asyncio.sleep(1)
+    if text.isdigit():
+        raise StatusError(int(text))
     if number < len(script):
         for at, (name, amount) in enumerate(script[number]):
             yield ToolCall(f"{text}-{number}-{at}", name, {"amount": amount})
@@ -183,6 +191,18 @@ class DurableScenario:
             assert sorted(said) == ["bye", "fail", "hello"][: 2 + is_older]
 
         simulate(scenario)
+
+    @pytest.mark.slow
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("status", "attempts"), [("400", 1), ("429", 5)])
+    def test_a_rejected_request_is_not_sent_again(self, status, attempts):
+        async def scenario(_cluster, client):
+            async with client.worker(self.turn):
+                with pytest.raises(StatusError):
+                    await self._say(client, status)
+
+        simulate(scenario)
+        assert world.begun[status, 0] == attempts
 
     async def _say(self, client, text):
         return await (await client.agent("ann").start(self.turn, text)).result()

@@ -18,6 +18,7 @@ from enum import Enum
 from itertools import islice
 from numbers import Number
 from pathlib import PurePath
+from random import Random
 from types import SimpleNamespace
 from typing import Any, Final, TypeAlias, TypedDict, cast
 from uuid import UUID
@@ -29,10 +30,11 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
+from tallystick.runs.http_errors import is_rejection
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.retry import ATTEMPTS, Backoff, RetryOn, RetryPolicy
+from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import step_function
 from tallystick.workflows.emit import emit, usage
@@ -67,12 +69,20 @@ class StepOptions(TypedDict, total=False):
     timeout_s: float
 
 
+class _ModelRetries(RetryPolicy):
+    """Unless `retry_on` says otherwise, a request that the provider has rejected isn't sent again."""
+
+    def pause_s(self, error: Exception, attempt: int, rng: Random) -> float | None:
+        return None if self.retry_on is None and is_rejection(error) else super().pause_s(error, attempt, rng)
+
+
 class LoopOptions:
     """The checked options of an adapter."""
 
     def __init__(self, model_calls: StepOptions | None, tool_calls: StepOptions | None, price: Price | None) -> None:
-        self.model: Final = _policy("model_calls", model_calls or {}, ATTEMPTS)
-        self.tool: Final = _policy("tool_calls", tool_calls or {}, ATTEMPTS if "retry_on" in (tool_calls or {}) else 1)
+        self.model: Final = _policy("model_calls", model_calls or {}, _ModelRetries())
+        for_tools = RetryPolicy() if "retry_on" in (tool_calls or {}) else ONE_ATTEMPT
+        self.tool: Final = _policy("tool_calls", tool_calls or {}, for_tools)
         rates = price if isinstance(price, Mapping) else {}
         has_rates = rates.keys() == {"input_tokens", "output_tokens"}
         if not (price is None or callable(price) or (has_rates and {*map(type, rates.values())} <= {int, float})):
@@ -308,10 +318,10 @@ def _scope() -> Scope:
     return cast("Scope", CURRENT.get())
 
 
-def _policy(field: str, options: StepOptions, attempts: int) -> RetryPolicy:
+def _policy(field: str, options: StepOptions, default: RetryPolicy) -> RetryPolicy:
     if not options.keys() <= StepOptions.__optional_keys__:
         raise Invalid(f"{field} takes only attempts, retry_on, backoff and timeout_s", metadata={"field": field})
-    policy = replace(RetryPolicy(attempts), **options)
+    policy = replace(default, **options)
     if problem := policy.problem():
         raise Invalid(f"{field} {problem}", metadata={"field": field})
     return policy

@@ -39,9 +39,8 @@ def is_transient(error: BaseException) -> bool:
             return await model.chat.completions.create(model="gpt-5-mini", messages=messages)
     """
     for each in _chain(error):
-        for status in _attributes(each, "status_code", "status"):
-            if isinstance(status, int) and 300 <= status < 600:
-                return status in _TRANSIENT_STATUSES
+        if status := _status(each):
+            return status in _TRANSIENT_STATUSES
         if any(kind.__name__ in _TRANSIENT_CLASSES for kind in type(each).__mro__):
             return True
         for body in _attributes(each, "body"):
@@ -49,6 +48,13 @@ def is_transient(error: BaseException) -> bool:
             if isinstance(event, Mapping) and event.get("type") in _TRANSIENT_EVENTS:
                 return True
     return False
+
+
+def is_rejection(error: BaseException) -> bool:
+    """Return whether an error, or each one of a group, has an HTTP status that another attempt would get again."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_rejection, error.exceptions))
+    return any(map(_status, _chain(error))) and not is_transient(error)
 
 
 def retry_after_s(error: BaseException) -> float:
@@ -61,6 +67,11 @@ def retry_after_s(error: BaseException) -> float:
             if 0 <= pause_s < math.inf:
                 return pause_s
     return 0.0
+
+
+def _status(error: BaseException) -> int:
+    statuses = _attributes(error, "status_code", "status")
+    return next((each for each in statuses if isinstance(each, int) and 300 <= each < 600), 0)
 
 
 def _seconds(header: str) -> float:
