@@ -122,21 +122,23 @@ class Loop:
         retry: RetryPolicy,
         *,
         may_suspend: bool = False,
+        is_tool: bool = False,
     ) -> Any:
         """Return the result of `body`, as a step. Calls with the same label and place are counted.
 
         Args:
             may_suspend: a wait in `body` suspends the run, and `body` then runs again from its top.
+            is_tool: `body` calls a tool, which may have effects and may suspend the run.
         """
         outer = _scope()
         if label == f"model/{self.name}":
             self._replies[call_digest(label, outer.inside, {"loop": self.id, "place": place})] += 1
 
         async def attempt() -> Any:
-            _scope().may_suspend = may_suspend and outer.may_suspend
+            _scope().may_suspend = (may_suspend or is_tool) and outer.may_suspend
             return await body()
 
-        step = replace(_STEP, label=label, name=label, retry=retry)
+        step = replace(_STEP, label=label, name=label, retry=retry, is_tool=is_tool)
         return await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
 
     def has_begun(self, label: str, place: JSON) -> bool:

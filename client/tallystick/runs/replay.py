@@ -44,7 +44,7 @@ from tallystick.runs.identity import ASK, ONCE, call_name, call_parts, classes_i
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
 from tallystick.runs.notes import FAILURE, KEPT, KEYED, LASTING, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
-from tallystick.runs.retry import mark_final
+from tallystick.runs.retry import RetryPolicy, mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
 from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction
@@ -420,16 +420,21 @@ class Replay:
             try:
                 return await attempt(number - 1)
             except Exception as error:
-                pause_s = step.retry.pause_s(error, number, self._rng)
+                pause_s = self.plan_retry(step.label, step.retry, error, number)
                 if pause_s is None:
                     raise
-                text = "step %s of agent %s failed (%s), attempt %d of %d: next one in %.1f s"
                 what = error_line(error, self.guard)
-                logger.warning(text, step.label, self._agent, what, number, step.retry.attempts, pause_s)
-            pause_s = 0 if self.skips_pauses else pause_s
             await (self.control.pause(call, number, what, pause_s) if self.control else asyncio.sleep(pause_s))
             call.has_paused = True
         raise AssertionError("the last attempt returns or raises")
+
+    def plan_retry(self, label: str, retry: RetryPolicy, error: Exception, number: int) -> float | None:
+        """Log a failed attempt and return the seconds until the next one, or return None if it was the last."""
+        if (pause_s := retry.pause_s(error, number, self._rng)) is None:
+            return None
+        text = "step %s of agent %s failed (%s), attempt %d of %d: next one in %.1f s"
+        logger.warning(text, label, self._agent, error_line(error, self.guard), number, retry.attempts, pause_s)
+        return 0 if self.skips_pauses else pause_s
 
     async def attempt(
         self, call: Call, step_call: StepCall, invoke: Invoke, *, repeats: bool = True, keeps_arguments: bool = False

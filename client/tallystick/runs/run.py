@@ -202,7 +202,7 @@ class Run:
             call.effect, call.identified_by, call.identity = STEP, digest_of([*step.identified_by]), digest_of(identity)
             call.given = step_call.digest
         elif step.identified_by == IN_LOOP:
-            if step.label.startswith("tool/"):
+            if step.is_tool:
                 agent, *key_and_count = cast("list[JSON]", identity["loop"])
                 call.effect, call.identified_by, call.identity = digest_of(agent), "loop", digest_of(key_and_count)
         elif step.identified_by:

@@ -57,6 +57,7 @@ class StepFunction:
         identified_by: the parameters that identify a call in a run; None for all.
         accepts: its signature without the parameters that the run fills.
         replacements: what tests have put in place of its body.
+        is_tool: it calls a tool in the loop of a framework's agent, and so counts as an effect.
     """
 
     function: Callable[..., object]
@@ -69,6 +70,7 @@ class StepFunction:
     accepts: inspect.Signature
     types: Types = field(repr=False)
     replacements: list[Callable[..., object]] = field(default_factory=list, compare=False, kw_only=True)
+    is_tool: bool = field(default=False, kw_only=True)
 
     @property
     def body(self) -> Callable[..., object]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
@@ -39,7 +38,6 @@ from tallystick.runs.identity import once_name
 from tallystick.runs.log import returning
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.previews import error_line
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import Execution, execution_of
 
@@ -50,8 +48,6 @@ _DUE: Final = "branch:to:"
 _RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
 """The counts for `run_limit` in LangChain's middleware. LangGraph would forget them at each retry or question."""
 _NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
-
-logger = logging.getLogger(__name__)
 
 
 async def run_graph(
@@ -257,14 +253,12 @@ class _Turn:
         """Wait for the next attempt at the part that has raised an error, or return False if it gets none."""
         if id(error) not in tasks.failed:
             return False
-        (_, part), calls, run = tasks.failed[id(error)], self._execution.store.calls, self._scope.run
-        number = failures[part.task] = failures[part.task] + 1
-        if (pause_s := part.retry.pause_s(error, number, calls.runtime.rng)) is None:
-            return False
-        text, what = "%s of agent %s failed (%s), attempt %d of %d: next one in %.1f s", error_line(error, calls.guard)
-        logger.warning(text, part.label, run.agent[1], what, number, part.retry.attempts, pause_s)
-        await asyncio.sleep(0 if run.replay.skips_pauses else pause_s)
-        return True
+        _, part = tasks.failed[id(error)]
+        failures[part.task] += 1
+        pause_s = self._scope.run.replay.plan_retry(part.label, part.retry, error, failures[part.task])
+        if pause_s is not None:
+            await asyncio.sleep(pause_s)
+        return pause_s is not None
 
     async def _before_write(self, place: Place, task: str, raised: Sequence[Interrupt], answers: int) -> bool:
         """Store a task's output before its result. Return False if the run has left this worker."""

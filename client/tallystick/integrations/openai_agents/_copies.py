@@ -215,7 +215,7 @@ class DurableCopies:
             return {"output": plain, "verdicts": verdicts}
 
         place = self._places[context.tool_call_id]
-        stored = await self._in_tool(self.loop.call(f"tool/{tool.name}", place, attempt, retry, may_suspend=True))
+        stored = await self._in_tool(self.loop.call(f"tool/{tool.name}", place, attempt, retry, is_tool=True))
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
             context.usage.add(skipped := deserialize_usage(stored["usage"]))

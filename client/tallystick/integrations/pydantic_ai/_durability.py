@@ -252,7 +252,7 @@ class _Step:
                     warn_once(_loops.HOOK_WARNING.format(params.name))
             return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
 
-        stored = await loop.call(label, place, attempt, retry, may_suspend=is_tool)
+        stored = await loop.call(label, place, attempt, retry, is_tool=is_tool)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
         if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
             ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
