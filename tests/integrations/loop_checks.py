@@ -161,6 +161,20 @@ class LoopChecks:
 
         assert execute(body) == {"paid": 18}
 
+    def test_a_tool_that_saves_before_a_wait_does_so_once(self):
+        async def pay(amount: int) -> None:
+            agent = tallystick.current_run().agent
+            await agent.save({"paid": (await agent.get_state()).get("paid", 0) + amount})
+            with pytest.raises(tallystick.Invalid, match="outside a step"):
+                await agent.update({"paid": 0}, expected_seq=1)
+            await agent.sleep(60)
+
+        async def body(agent):
+            await self.pay_once(pay)
+            return await agent.get_state()
+
+        assert execute(body) == {"paid": 2}
+
     def test_a_step_is_a_tool_without_its_key(self):
         @tallystick.step
         async def pay(amount: int, *, effect_key: str) -> str:

@@ -68,7 +68,7 @@ class WorkflowAgent(Agent):
 
     def upcast(self, snapshot: Snapshot) -> Snapshot:
         given = super().upcast(snapshot)
-        if (found := _outside_steps(self)) is not None:
+        if (found := _outside_steps(self)) is not None and not found[1].inside:
             found[0].saves.was_upcast(snapshot, given)
         return given
 
@@ -79,7 +79,7 @@ class WorkflowAgent(Agent):
         return saved
 
     async def step(self, name: str, effect: Effect, *args: Any, **options: Any) -> JSON:
-        if (found := _outside_steps(self)) is None:
+        if (found := _outside_steps(self)) is None or found[1].inside:
             return await super().step(name, effect, *args, **options)
         return await found[0].named_step(
             name, effect, lambda kept, each: Agent.step(self, kept, each, *args, **options)
@@ -94,11 +94,13 @@ def workflow_log(store: WorkflowStore, name: str) -> AgentLog:
     return AgentLog(agent, agent._step_requests)  # noqa: SLF001 - the workflow must not see it as an attribute
 
 
-def _outside_steps(agent: Agent, *, or_in_tool: bool = False) -> tuple[Execution, Scope] | None:
-    """Return the execution and its scope, if the caller is the code of this agent's workflow and no step."""
+def _outside_steps(agent: Agent) -> tuple[Execution, Scope] | None:
+    """Return the execution and its scope, if the caller is the code of this agent's workflow and no step.
+
+    The tools and nodes of frameworks count as such code, since they too run again after a wait.
+    """
     scope = CURRENT.get()
-    is_replayed = scope and (not scope.inside or (or_in_tool and scope.may_suspend and ":tool/" in scope.inside))
-    if scope is None or not is_replayed or (execution := execution_of(scope)) is None:
+    if scope is None or not scope.may_suspend or (execution := execution_of(scope)) is None:
         return None
     return (execution, scope) if execution.agent == (agent.namespace, agent.name, agent.branch) else None
 
@@ -106,18 +108,18 @@ def _outside_steps(agent: Agent, *, or_in_tool: bool = False) -> tuple[Execution
 def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
     @functools.wraps(write)
     async def recorded(agent: WorkflowAgent, /, *args: object, **options: Any) -> object:
-        # A framework's tool runs again after a wait, as the workflow does.
-        or_in_tool = write.__name__ in _WRITES and options.get("expected_seq") is None
-        if (found := _outside_steps(agent, or_in_tool=or_in_tool)) is None:
+        if (found := _outside_steps(agent)) is None:
             return await write(agent, *args, **options)
         if options.get("expected_seq") is not None:
             raise Invalid(
-                "a workflow cannot use expected_seq outside a step, since its own calls are entries of the log too. "
-                "Its lease already keeps other writers out",
+                "a workflow or its tools cannot use expected_seq outside a step, since their own calls are entries of "
+                "the log too. The run's lease already keeps other writers out",
                 metadata={"field": "expected_seq"},
             )
         args = tuple([list(each) if inspect.isgenerator(each) or isinstance(each, map) else each for each in args])
         label = f"agent.{write.__name__}"
+        if label == SAVE and found[1].inside:  # `Saves` must not count it, since a replay skips a finished tool.
+            label = "tool.save"
         matched = found[0].saves.next_digest() if label == SAVE else ""
 
         async def once(key: str) -> JSON:

@@ -145,3 +145,13 @@ def test_a_new_agent_does_not_continue_the_thread_of_a_deleted_one():
 
     deploy(sequence(lambda: charge(9)))
     simulate(scenario)
+
+
+def test_a_node_that_saves_before_an_interrupt_does_so_once():
+    async def visit():
+        agent = tallystick.current_run().agent
+        await agent.save({"visits": (await agent.get_state()).get("visits", 0) + 1})
+        return interrupt("Go on?") and await agent.get_state()
+
+    deploy(sequence(visit))
+    assert outcome(job, answers=[True]).result == [{"visits": 1}]

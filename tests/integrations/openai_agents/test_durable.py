@@ -332,3 +332,26 @@ def test_hooks_that_get_text_for_an_object_cause_a_warning(caplog):
     agent = Agent(name="bot", model=calling("tags"), tools=[tags])
     execute(lambda _: answer(agent, hooks=agents.RunHooks()))
     assert "hooks get the result of the tool 'tags'" in caplog.text
+
+
+def test_a_tool_that_waits_changes_a_session_once():
+    async def body(agent):
+        session = TallystickSessions(agent.client).session("notes")
+
+        async def pay(amount: int) -> None:
+            await session.add_items([{"role": "user", "content": str(amount)}] * 2)
+            await session.pop_item()
+            await agent.sleep(60)
+
+        await TestLoop().pay_once(pay)
+        return len(await session.get_items())
+
+    assert execute(body) == 1
+
+
+def test_a_refusal_that_only_the_model_gets_is_logged(caplog):
+    async def pay(amount: int) -> None:
+        await tallystick.current_run().agent.compact(before=amount)
+
+    execute(lambda _: TestLoop().pay_once(pay))
+    assert "only its model gets the error: a workflow can use agent.compact" in caplog.text

@@ -292,3 +292,16 @@ def test_the_model_sees_aliases_and_hooks_get_a_warning(caplog):
     assert "hooks get" not in caplog.text
     execute(lambda _: answer(Agent("test", name="bot", tools=[find], capabilities=[Hook(), TallystickDurability()])))
     assert "hooks get the result of the tool 'find'" in caplog.text
+
+
+def test_a_tool_that_waits_saves_a_conversation_once():
+    async def body(agent):
+        async def delegate() -> int:
+            await turn.function(agent, "hi")
+            await turn.function(agent, "bye")
+            await agent.sleep(60)
+            return len((await TallystickConversationStore(agent.client).load("ann")).messages)
+
+        return await answer(caller_of(delegate))
+
+    assert execute(body) == '{"delegate":4}'

@@ -189,6 +189,8 @@ class DurableCopies:
             is_of_adapter = isinstance(error, Invalid) and "loop" in error.metadata
             if is_of_adapter or retry.pause_s(error, failed, Random(0)) is not None:
                 raise error
+            if isinstance(error, Invalid):
+                warn_once(f"the tool {tool.name!r} was refused, and only its model gets the error: {error.message}")
             return await maybe_invoke_function_tool_failure_error_function(
                 function_tool=tool, context=context, error=error
             )

@@ -249,6 +249,6 @@ class TallystickSession:
 
 
 def _replayed_scope() -> Scope | None:
-    """Return the scope of the caller if that is a workflow's own code."""
+    """Return the scope of the caller if that is a workflow's own code, or a tool that runs again after a wait."""
     scope = CURRENT.get()
-    return scope if scope and scope.run.workflow and not (scope.inside or scope.run.has_ended) else None
+    return scope if scope and scope.run.workflow and scope.may_suspend and not scope.run.has_ended else None

@@ -314,10 +314,10 @@ class TallystickConversationStore(Connected, ConversationStore):
 
 @contextmanager
 def _recording() -> Iterator[None]:
-    """Record the read and the write in a workflow's own code. Elsewhere, record a write after a durable agent's run."""
+    """Record the read and the write in a workflow and its tools. Elsewhere, record a write after a durable loop."""
     scope, calls = CURRENT.get(), {}
     if scope is not None and not scope.run.has_ended:
-        if scope.run.workflow and not scope.inside:
+        if scope.run.workflow and scope.may_suspend:
             calls = {_READ: scope, _SAVE: scope}
         elif scope in SCOPES_WITH_LOOPS and not scope.asked_done:  # After `done()`, a count identifies no save.
             calls = {_SAVE: scope}
