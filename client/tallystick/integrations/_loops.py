@@ -7,11 +7,10 @@ is stored beside its result. Open runs find their results by these three, so the
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from datetime import date
 from enum import Enum
@@ -260,37 +259,14 @@ def tally(shared: object, added: object) -> None:
 
 @contextmanager
 def checked_tool(name: str, context: object) -> Iterator[None]:
-    """In a tool's step, keep the tool's key from subagents, and warn if the agent's context or dependencies change."""
-    scope, around, before = _scope(), _framework_calls(), outline(context)
-    mark_effect = scope.on_key_read
-
-    def on_key_read() -> None:
-        if any(each not in around for each in _framework_calls()):
-            problem = (
-                f"a subagent reads the effect_key of the tool {name!r} that runs it, so its effects would share one "
-                "key. Give the subagent its own TallystickDurability(), or call it with run_agent. In a hook or an "
-                "output function, put the effect into a step"
-            )
-            warn_once(problem)  # The subagent may show the error only to its model.
-            raise Invalid(problem, metadata={"loop": name})
-        if mark_effect:
-            mark_effect()
-
-    scope.on_key_read = on_key_read
+    """Warn if the agent's context or dependencies change during a tool."""
+    before = outline(context)
     yield
     if outline(context) != before:
         warn_once(
             f"the agent's context or dependencies have changed during the tool {name!r}. A replay skips a finished "
             "tool, so its change is gone after an approval or a restart. Return the data, or write it to the state"
         )
-
-
-def _framework_calls() -> list[object]:
-    """Return the runs of Pydantic AI and the tool call of the OpenAI Agents SDK that the calling code is in."""
-    run_context: Any = getattr(sys.modules.get("pydantic_ai"), "RunContext", ())
-    calls = [each.run_id for each in copy_context().values() if isinstance(each, run_context)]
-    span = getattr(sys.modules.get("agents.tracing"), "get_current_span", lambda: None)()
-    return [*calls, span] if span and span.span_data.type == "function" else calls
 
 
 def outline(context: object) -> list[str]:

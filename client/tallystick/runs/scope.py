@@ -9,7 +9,7 @@ import math
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from copy import deepcopy
 from dataclasses import dataclass
 from itertools import takewhile
@@ -54,6 +54,7 @@ class Scope:
     Attributes:
         inside: name of the step that the code belongs to; "" for the run itself.
         id: the digest of that name.
+        context: the context variables as they were when it began.
         asked: the digests of the names of the calls that were made in it, at any depth.
         unasked: by label, the stored calls that it may yet ask for.
         after_done: the callers of its step and of those around it that had asked `done()`, the outermost first.
@@ -74,6 +75,7 @@ class Scope:
         self.inside: Final = inside
         self.id: Final = inside and digest_of(inside)
         self._outer: Final[tuple[Scope, ...]] = caller.scope.chain if caller else ()
+        self.context: Final = copy_context()
         self.asked: Final[set[str]] = set()
         self.unasked: Final[dict[str, list[StoredCall]]] = {}
         self.after_done: tuple[Caller, ...] = caller.scope.after_done + (caller,) * bool(caller.asked) if caller else ()

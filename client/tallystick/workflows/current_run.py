@@ -9,6 +9,7 @@ from typing import Any, Final
 from tallystick.errors import Invalid
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.shared_keys import check_key_is_own
 from tallystick.workflows.execution import execution_of
 
 _KEY_CHARS: Final = 32
@@ -56,11 +57,14 @@ class CurrentRun:
 
         Raises:
             Invalid: This is a run of a plain function, and the node is of version 0.3.0 or older. Or the caller is
-                a hook, a guardrail or an output function of a durable agent, and in no step.
+                a hook, a guardrail or an output function of a durable agent, and in no step. Or it is a tool of an
+                agent that runs in the step without an adapter, so that all its tool calls would get one key.
         """
         scope = self._scope
         if not scope.inside and FRAMEWORK_LOOPS.get():
             raise Invalid("each replay repeats hooks and output functions, so they have no effect_key. Call a step")
+        if scope.effect_key is not None:
+            check_key_is_own(scope)
         if scope.effect_key != "":
             return scope.effect_key
         if not scope.run.effect_seed:

@@ -11,8 +11,9 @@ from langgraph.types import RetryPolicy, interrupt
 import tallystick
 from tallystick.integrations.langgraph import TallystickSaver
 from tallystick.runs.pitfalls import warn_once
-from tests.integrations.durable_scenario import INPUT_TOKENS, simulate, world
+from tests.integrations.durable_scenario import INPUT_TOKENS, pay, simulate, world
 from tests.integrations.langgraph.test_run_graph import Model, answer_next, charge, deploy, job, outcome, sequence
+from tests.integrations.loop_checks import execute
 from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
@@ -155,3 +156,12 @@ def test_a_node_that_saves_before_an_interrupt_does_so_once():
 
     deploy(sequence(visit))
     assert outcome(job, answers=[True]).result == [{"visits": 1}]
+
+
+def test_a_graph_without_the_adapter_gets_no_key_in_a_step():
+    @tallystick.step
+    async def shop():
+        await sequence(lambda: pay(9)).ainvoke({"log": []})
+
+    with pytest.raises(tallystick.Invalid, match="share one key"):
+        execute(lambda _: shop())

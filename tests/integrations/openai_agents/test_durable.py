@@ -14,6 +14,7 @@ from pydantic import BaseModel
 
 import tallystick
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent, run_agent_streamed
+from tallystick.runs.pitfalls import warn_once
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.loop_checks import PROGRAM, LoopChecks, execute
@@ -355,3 +356,14 @@ def test_a_refusal_that_only_the_model_gets_is_logged(caplog):
 
     execute(lambda _: TestLoop().pay_once(pay))
     assert "only its model gets the error: a workflow can use agent.compact" in caplog.text
+
+
+def test_an_agent_without_the_adapter_gets_no_key_in_a_step(caplog):
+    @tallystick.step
+    async def shop():
+        await Runner.run(bot(asks=False), "buy")
+
+    warn_once.cache_clear()
+    execute(lambda _: shop())
+    assert not world.bank
+    assert "share one key" in caplog.text

@@ -305,3 +305,17 @@ def test_a_tool_that_waits_saves_a_conversation_once():
         return await answer(caller_of(delegate))
 
     assert execute(body) == '{"delegate":4}'
+
+
+def test_an_agent_without_the_capability_gets_no_key_in_a_step_unless_its_tool_is_one():
+    async def pay() -> str:
+        return await scenario.pay(9)
+
+    @tallystick.step
+    async def shop():
+        with pytest.raises(tallystick.Invalid, match="share one key"):
+            await Agent("test", tools=[pay]).run("buy")
+        await Agent("test", tools=[tallystick.step(pay)]).run("buy")
+
+    execute(lambda _: shop())
+    assert list(world.bank.values()) == [9]
