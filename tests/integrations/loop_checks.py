@@ -10,8 +10,10 @@ from tallystick._model.digests import digest_of
 from tests.integrations.durable_scenario import pay as pay_now
 from tests.integrations.durable_scenario import shown_output, simulate, world
 from tests.simulated.workflows.harness import has_status
+from tests.wait import until
 
 PROGRAM = {}
+ENDINGS = ["answer", "cancel", "cancel at once"]
 
 
 @tallystick.workflow(strict=True)
@@ -41,6 +43,39 @@ def execute(body, answers=(), deploy=lambda: None):
 
     PROGRAM["body"] = body
     return simulate(scenario)
+
+
+async def check_blocking_tool(endpoints, namespace, call, ending):
+    """Let `call(agent, tool)` run a plain function that asks. It needs real nodes, since it runs on a thread."""
+    answers, left = [], []
+
+    def pay(amount: int) -> None:
+        """Pay an amount."""
+        agent = tallystick.current_run().agent
+        agent.append(tallystick.ops.increment("/asked", 1))
+        try:
+            answers.append(agent.ask(f"Pay {amount}?"))
+        finally:
+            left.append(amount)
+
+    @tallystick.workflow(strict=True)
+    async def asking(agent):
+        await call(agent, pay)
+
+    async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(asking):
+        run = await client.agent("ann").start(asking)
+        await until(lambda: anext(client.questions(), None))
+        if ending != "cancel at once":
+            await has_status(run, "waiting")
+        if ending == "answer":
+            await client.answer((await anext(client.questions())).id, value=False)
+            await run.result(timeout_s=60)
+        else:
+            await run.cancel()
+            await has_status(run, "cancelled")
+        await until(lambda: left, "the thread has left the tool")
+        assert answers == ([False] if ending == "answer" else [])
+        assert await client.agent("ann").get_state() == {"asked": 1}
 
 
 @pytest.mark.slow

@@ -112,6 +112,17 @@ class Portal:
         raise Unavailable("the client is closed", reason=Reason.STOPPING)
 
 
+class BorrowedPortal(Portal):
+    """Lets other threads wait for coroutines on the event loop of an async client. Make it on that loop's thread."""
+
+    def __init__(self) -> None:
+        self.loop, self._thread = asyncio.get_running_loop(), threading.current_thread()
+        self._lock, self._closed, self._pid = threading.Lock(), False, os.getpid()
+
+    def close(self, last: Callable[[], Coroutine[object, None, None]]) -> None:
+        """Do nothing, since the loop and the client belong to the program."""
+
+
 class SyncIterator(Generic[T]):
     """A blocking iterator over an asynchronous generator. Nothing is fetched ahead.
 

@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from datetime import date
 from enum import Enum
+from functools import partial
 from itertools import islice
 from numbers import Number
 from pathlib import PurePath
@@ -25,6 +26,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from pydantic import BaseModel
 
+from tallystick._blocking.portal import BorrowedPortal
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
@@ -36,6 +38,7 @@ from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import step_function
+from tallystick.runs.threads import POOL_TASK, PoolTask
 from tallystick.workflows.emit import emit, usage
 from tallystick.workflows.execution import execution_of
 
@@ -53,7 +56,7 @@ _SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)
 _TALLIES: Final[ContextVar[tuple[tuple[object, Callable[[Any], None]], ...]]] = ContextVar(
     "tallystick_tool_usage", default=()
 )
-"""For each tool around the code, the usage of its agent, and the function that counts what subagents add to it."""
+"""For each tool around the code, its agent's usage, and a function that counts what subagents add to it."""
 SCOPES_WITH_LOOPS: Final[WeakSet[Scope]] = WeakSet()
 _open_loops: Final[set[tuple[Scope, str]]] = set()
 _series: Final[WeakKeyDictionary[Scope, dict[str, _Series]]] = WeakKeyDictionary()
@@ -135,6 +138,8 @@ class Loop:
 
         async def attempt() -> Any:
             _scope().may_suspend = (may_suspend or is_tool) and outer.may_suspend
+            if may_suspend or is_tool:
+                _scope().blocking_agent = partial(_blocking_agent, BorrowedPortal(), outer.run.cancels.new_task())
             return await body()
 
         step = replace(_STEP, label=label, name=label, retry=retry, is_tool=is_tool)
@@ -290,6 +295,16 @@ def outline(context: object) -> list[str]:
 def unsupported(name: str, what: str, remedy: str) -> Invalid:
     """Return the error for something whose work a replay would repeat."""
     return Invalid(f"agent {name!r} cannot be made durable with {what}. {remedy}", metadata={"loop": name})
+
+
+def _blocking_agent(portal: BorrowedPortal, parent: PoolTask) -> object:
+    from tallystick._blocking.twins import SyncAgent  # It is slow to import, and async tools don't need it.
+
+    run = _scope().run
+    if POOL_TASK.get() is None:  # Through its parent, the thread also gets a cancel that has come before this call.
+        POOL_TASK.set(parent)
+        POOL_TASK.set(run.cancels.new_task())
+    return SyncAgent(portal, cast("Any", run.given_agent))
 
 
 def _scope() -> Scope:

@@ -68,7 +68,10 @@ class Scope:
         may_suspend: a wait in it can suspend the run. That holds for the run itself and for the tools of frameworks.
         open_calls: the number of calls in progress in such a tool.
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
+        blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
     """
+
+    blocking_agent: Callable[[], object] | None = None
 
     def __init__(self, run: Run, inside: str = "", caller: Caller | None = None, *, has_state: bool = False) -> None:
         self.run: Final = run

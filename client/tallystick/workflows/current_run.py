@@ -6,6 +6,7 @@ import hashlib
 from datetime import datetime
 from typing import Any, Final
 
+from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.scope import CURRENT, Scope
@@ -19,7 +20,8 @@ class CurrentRun:
     """The run that the calling code belongs to. `tallystick.current_run` returns it.
 
     Attributes:
-        agent: The agent that the run's function got, which is a blocking one if that function is.
+        agent: The agent that the run's function got, which is a blocking one if that function is. A durable agent's
+            tool or node gets a blocking one if it is a plain `def`.
         id: The id of the run. For a run of a plain function, it is the prefix of the names of its steps.
         workflow: The name of the workflow, or "" for a run of a plain function.
         attempt: The number of the step's attempt, from 1. A workflow counts across restarts, and a plain run doesn't.
@@ -31,7 +33,8 @@ class CurrentRun:
     def __init__(self, scope: Scope) -> None:
         execution = execution_of(scope)
         retries = execution.retries if execution and not scope.inside else 0
-        self.agent: Final[Any] = scope.run.given_agent
+        blocking = None if running_loop() else scope.blocking_agent
+        self.agent: Final[Any] = blocking() if blocking else scope.run.given_agent
         self.id: Final[str] = execution.id if execution else scope.run.name
         self.workflow: Final[str] = scope.run.workflow
         self.attempt: Final[int] = scope.attempt or 1 + retries

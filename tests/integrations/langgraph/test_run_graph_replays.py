@@ -5,15 +5,16 @@ import asyncio
 import pytest
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.language_models import FakeListChatModel
+from langchain_core.tools import tool
 from langgraph.func import task
 from langgraph.types import RetryPolicy, interrupt
 
 import tallystick
-from tallystick.integrations.langgraph import TallystickSaver
+from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tallystick.runs.pitfalls import warn_once
 from tests.integrations.durable_scenario import INPUT_TOKENS, pay, simulate, world
 from tests.integrations.langgraph.test_run_graph import Model, answer_next, charge, deploy, job, outcome, sequence
-from tests.integrations.loop_checks import execute
+from tests.integrations.loop_checks import ENDINGS, check_blocking_tool, execute
 from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
@@ -165,3 +166,12 @@ def test_a_graph_without_the_adapter_gets_no_key_in_a_step():
 
     with pytest.raises(tallystick.Invalid, match="share one key"):
         execute(lambda _: shop())
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("ending", ENDINGS)
+async def test_a_blocking_tool_can_ask(endpoints, namespace, ending):
+    def call(agent, function):
+        return run_graph(agent, sequence(lambda: tool(function).ainvoke({"amount": 2})), {"log": []})
+
+    await check_blocking_tool(endpoints, namespace, call, ending)

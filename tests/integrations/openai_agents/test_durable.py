@@ -17,7 +17,7 @@ from tallystick.integrations.openai_agents import TallystickSessions, run_agent,
 from tallystick.runs.pitfalls import warn_once
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import Message, world
-from tests.integrations.loop_checks import PROGRAM, LoopChecks, execute
+from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute
 
 pytestmark = pytest.mark.slow
 
@@ -367,3 +367,14 @@ def test_an_agent_without_the_adapter_gets_no_key_in_a_step(caplog):
     execute(lambda _: shop())
     assert not world.bank
     assert "share one key" in caplog.text
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("ending", ENDINGS)
+async def test_a_blocking_tool_can_ask(endpoints, namespace, ending):
+    def call(_agent, tool):
+        return answer(Agent(name="bot", model=model, tools=[function_tool(tool)]))
+
+    model = calling("pay", {"amount": 2})
+
+    await check_blocking_tool(endpoints, namespace, call, ending)

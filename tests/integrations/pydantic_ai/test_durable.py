@@ -28,7 +28,7 @@ import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import Message, world
-from tests.integrations.loop_checks import PROGRAM, LoopChecks, execute
+from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute
 
 pytestmark = pytest.mark.slow
 ROLES = {"user-prompt": "user", "text": "assistant", "tool-return": "tool", "retry-prompt": "tool"}
@@ -319,3 +319,12 @@ def test_an_agent_without_the_capability_gets_no_key_in_a_step_unless_its_tool_i
 
     execute(lambda _: shop())
     assert list(world.bank.values()) == [9]
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("ending", ENDINGS)
+async def test_a_blocking_tool_can_ask(endpoints, namespace, ending):
+    def call(_agent, tool):
+        return answer(caller_of(tool))
+
+    await check_blocking_tool(endpoints, namespace, call, ending)

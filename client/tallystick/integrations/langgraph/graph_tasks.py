@@ -303,7 +303,7 @@ class GraphTasks(BaseCallbackHandler):
 
     def _scope(self, outer: Scope, name: str) -> Scope:
         scope = Scope(self._run, name, Caller(outer, is_thread=False, handling=None))
-        scope.effect_key, scope.may_suspend = "", outer.may_suspend
+        scope.effect_key, scope.may_suspend, scope.blocking_agent = "", outer.may_suspend, outer.blocking_agent
         outer.record_call(name)
         # LangGraph skips finished tasks, so a replay that doesn't ask for their steps hasn't diverged.
         scope.record_call(_tasks_in(scope))
