@@ -3946,7 +3946,7 @@ class SyncWorker:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the worker isn't stopping, and has heard from a cluster with a leader in the last 15 seconds."""
+        """Whether the worker isn't stopping, and has reached a cluster with a leader in the last 15 seconds."""
         return self._inner.is_ready
 
     def wait(self) -> None:

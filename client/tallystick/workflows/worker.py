@@ -141,7 +141,7 @@ class Worker:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the worker isn't stopping, and has heard from a cluster with a leader in the last 15 seconds."""
+        """Whether the worker isn't stopping, and has reached a cluster with a leader in the last 15 seconds."""
         return not self._is_stopping and self._calls.runtime.clock() - self._in_contact_s < _CONTACT_S
 
     async def wait(self) -> None:
