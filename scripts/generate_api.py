@@ -69,7 +69,7 @@ TOPICS: Final = (
         "Runs and steps",
         "[The guide to runs](../../guides/runs.md) explains how `Agent.run` and steps work together. Most classes here "
         "belong to [steps that you name yourself](../../guides/named-steps.md), and to turns.",
-        "runs.step_decorator runs.retry runs.questions runs.pause runs.step_values runs",
+        "runs.step_decorator runs.retry _model.limit runs.questions runs.pause runs.step_values runs",
         "step is_transient GiveUp Question Step Steps Turn",
     ),
     Topic(

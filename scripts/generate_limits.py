@@ -71,6 +71,10 @@ PUBLIC: Final[dict[str, dict[str, str]]] = {
             USAGE_ANCESTORS USAGE_FIRST_ANCESTORS USAGE_OPEN_ANCESTORS RUN_RESERVED_MS SUSPECT_WAIT_MS
             SUSPECT_ALONE_MS""",
     },
+    "Limits across workers": {
+        "tallystick._model.limit": "LIMIT_NAME_BYTES LIMIT_CONCURRENCY LIMIT_PERIOD_S RATE_GRANT_MS",
+        _CORE: "PERMITS PERMITS_OF_RUN RATE_KEYS PERMIT_OFFER_MS",
+    },
     "Workflows in the client": {
         "tallystick.workflows.control": "RUN_CALLS",
         "tallystick.workflows.output": "EVENT_BYTES EVENT_DEPTH EVENT_PAYLOADS RUN_OUTPUT_BYTES EVENT_OVERHEAD_BYTES",

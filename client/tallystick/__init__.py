@@ -90,6 +90,8 @@ if TYPE_CHECKING:
     from tallystick._model.json import PayloadRef as PayloadRef
     from tallystick._model.json import pointer as pointer
     from tallystick._model.json import split_pointer as split_pointer
+    from tallystick._model.limit import Limit as Limit
+    from tallystick._model.limit import PermitInfo as PermitInfo
     from tallystick._model.listings import AgentInfo as AgentInfo
     from tallystick._model.listings import BranchInfo as BranchInfo
     from tallystick._model.listings import ContextInfo as ContextInfo
@@ -223,6 +225,7 @@ _EXPORTS: Final = (
     ("tallystick._model.events", "PinnedEvent RetentionEvent SchemaEvent TeamCheckpointDeletedEvent"),
     ("tallystick._model.events", "TeamCheckpointEvent"),
     ("tallystick._model.json", "JSON JSONLike PayloadRef pointer split_pointer"),
+    ("tallystick._model.limit", "Limit PermitInfo"),
     ("tallystick._model.listings", "AgentInfo BranchInfo ContextInfo LeaseChange LeaseInfo NamedState"),
     ("tallystick._model.log", "Appended Checkpoint Consistency DecidedMutation MergedBranch Mutation Operation"),
     ("tallystick._model.log", "OperationKind Revision SeqRange Snapshot StateDigest"),

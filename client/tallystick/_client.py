@@ -16,6 +16,7 @@ from tallystick._encryption.store_keys import StoreKeys, store_keys_of
 from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
 from tallystick._model.events import Event, ForkedEvent
 from tallystick._model.json import JSONLike, check_text, key_text
+from tallystick._model.limit import Limit, PermitInfo
 from tallystick._model.listings import AgentInfo, ContextInfo, LeaseInfo, NamedState
 from tallystick._model.log import MAIN, Consistency, Revision
 from tallystick._model.overview import Activity, Overview
@@ -741,6 +742,18 @@ class Client:
     def schedules(self, *, prefix: str = "") -> AsyncGenerator[ScheduleInfo, None]:
         """Yield the schedules of the agents whose names begin with `prefix`, ordered by agent and name."""
         return self._workflows.schedules(prefix)
+
+    def permits(self, limit: Limit | str = "", *, prefix: str = "") -> AsyncGenerator[PermitInfo, None]:
+        """Yield the holders and waiters of one limit or of all, in the order of their requests.
+
+        A run waits only once for each limit and key, however many of its calls need a permit.
+
+        Args:
+            prefix: Selects the agents whose names begin with it.
+        """
+        from tallystick.workflows.permits import list_permits
+
+        return list_permits(self._workflows, limit, prefix)
 
     async def resume_runs(self) -> bool:
         """Let the runs and schedules of a restored store start again, in all namespaces. Return whether they were held.

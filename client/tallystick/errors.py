@@ -109,6 +109,7 @@ class Reason(enum.StrEnum):
     LEASE_QUOTA = "LEASE_QUOTA"
     RUN_QUOTA = "RUN_QUOTA"
     INBOX_QUOTA = "INBOX_QUOTA"
+    PERMIT_QUOTA = "PERMIT_QUOTA"
     PAYLOAD_QUOTA = "PAYLOAD_QUOTA"
     SCHEMA_QUOTA = "SCHEMA_QUOTA"
     CONNECTION_QUOTA = "CONNECTION_QUOTA"
@@ -539,6 +540,9 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     ),
     Reason.RUN_QUOTA: ErrorRule(
         QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Spread the work over more runs or more agents."
+    ),
+    Reason.PERMIT_QUOTA: ErrorRule(
+        QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Start fewer runs at a time, or use fewer keys, and then retry."
     ),
     Reason.INBOX_QUOTA: ErrorRule(
         QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Send again once a run of the agent has received some messages."

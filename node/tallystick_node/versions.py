@@ -78,6 +78,8 @@ class Since(enum.IntEnum):
     """A deletion can skip the agents that are in use."""
     QUEUE_ORDER = 8
     """Runs that have begun are claimed before new ones, and a start can replace runs that have not begun."""
+    PERMITS = 8
+    """Limits on concurrency and rate hold across workers."""
     RUN_LIFECYCLE = 8
     """Runs have marks, a run that may kill workers is executed alone, and expiry keeps what open runs need."""
     VALUE_WAITS = 8

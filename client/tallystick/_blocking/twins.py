@@ -32,6 +32,7 @@ from tallystick._model.consistency import Consistency
 from tallystick._model.cursor import Cursor
 from tallystick._model.events import Event, ForkedEvent
 from tallystick._model.json import JSON, JSONLike, Key, ObjectLike, PayloadRef
+from tallystick._model.limit import Limit, PermitInfo
 from tallystick._model.listings import AgentInfo, BranchInfo, ContextInfo, LeaseInfo, NamedState
 from tallystick._model.log import (
     MAIN,
@@ -68,6 +69,7 @@ from tallystick.payloads.upload import Source
 from tallystick.payloads.values import OnPayloadProgress, PayloadInfo
 from tallystick.retention import CompactedLog, RetainedLog, Retention, RetentionInfo, RetentionPlan, RetentionPolicy
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
+from tallystick.runs.limit_block import LimitBlock
 from tallystick.runs.pause import Pause
 from tallystick.runs.questions import Question
 from tallystick.runs.step_values import Step, StepError
@@ -690,6 +692,16 @@ class SyncClient:
     def schedules(self, *, prefix: str = "") -> SyncIterator[ScheduleInfo]:
         """Yield the schedules of the agents whose names begin with `prefix`, ordered by agent and name."""
         return SyncIterator(self._portal, self._inner.schedules(prefix=prefix))
+
+    def permits(self, limit: Limit | str = "", *, prefix: str = "") -> SyncIterator[PermitInfo]:
+        """Yield the holders and waiters of one limit or of all, in the order of their requests.
+
+        A run waits only once for each limit and key, however many of its calls need a permit.
+
+        Args:
+            prefix: Selects the agents whose names begin with it.
+        """
+        return SyncIterator(self._portal, self._inner.permits(limit, prefix=prefix))
 
     def resume_runs(self) -> bool:
         """Let the runs and schedules of a restored store start again, in all namespaces. Return whether they were held.
@@ -1887,6 +1899,27 @@ class SyncAgent:
             max_workers: the number of threads, as for `ThreadPoolExecutor`.
         """
         return self._inner.executor(max_workers)
+
+    def limit(self, limit: Limit, *, key: object = "", units: float = 1) -> LimitBlock:
+        """In a run, wait for a permit of a limit, and hold it for as long as a block lasts.
+
+        In a workflow, the block keeps its permit during waits and after a crash. Inside a step or a plain run, the
+        permit ends with the lease.
+
+        Example:
+            with agent.limit(TENANT, key=tenant):
+                write_report(tenant)
+
+        Args:
+            key: A text, an integer or a UUID. Each key is counted separately.
+            units: How much of the limit's rate the block uses up.
+
+        Raises:
+            Conflict: `RUN_CIRCLE`, the steps and blocks around this one hold all permits.
+            QuotaExceeded: `PERMIT_QUOTA`, the store has too many waiters or keys.
+            Unavailable: `BEHIND`, not all nodes have been upgraded.
+        """
+        return self._inner.limit(limit, key=key, units=units)
 
     def use_run(self) -> None:
         """Make this thread part of the agent's run, for threads that `executor` has not started.

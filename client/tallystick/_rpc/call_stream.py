@@ -41,6 +41,7 @@ _SHARED: Final[dict[str, Callable[[Any], bool]]] = {
     "FollowRun": lambda _: True,
     "WatchInbox": lambda _: True,
     "WatchPause": lambda _: True,
+    "WatchPermit": lambda _: True,
     "WatchValue": lambda _: True,
     "Watch": lambda request: request.agent.startswith(QUESTIONS),
 }

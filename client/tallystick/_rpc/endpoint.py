@@ -34,6 +34,7 @@ from tallystick.v1 import (
     lease_pb2_grpc,
     maintenance_pb2_grpc,
     payload_pb2_grpc,
+    permit_pb2_grpc,
     reads_pb2_grpc,
     retention_pb2_grpc,
     schema_pb2_grpc,
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from tallystick.v1.lease_pb2_grpc import LeaseServiceAsyncStub
     from tallystick.v1.maintenance_pb2_grpc import MaintenanceServiceAsyncStub
     from tallystick.v1.payload_pb2_grpc import PayloadServiceAsyncStub
+    from tallystick.v1.permit_pb2_grpc import PermitServiceAsyncStub
     from tallystick.v1.reads_pb2_grpc import ReadServiceAsyncStub
     from tallystick.v1.retention_pb2_grpc import RetentionServiceAsyncStub
     from tallystick.v1.schema_pb2_grpc import SchemaServiceAsyncStub
@@ -128,6 +130,7 @@ class Endpoint:
     contexts: ContextServiceAsyncStub
     leases: LeaseServiceAsyncStub
     workflows: WorkflowServiceAsyncStub
+    permits: PermitServiceAsyncStub
     branches: BranchServiceAsyncStub
     steps: StepServiceAsyncStub
     teams: TeamServiceAsyncStub
@@ -244,6 +247,7 @@ class Endpoint:
             self.contexts = context_pb2_grpc.ContextServiceStub(channel)
             self.leases = lease_pb2_grpc.LeaseServiceStub(channel)
             self.workflows = workflow_pb2_grpc.WorkflowServiceStub(channel)
+            self.permits = permit_pb2_grpc.PermitServiceStub(channel)
             self.teams = team_pb2_grpc.TeamServiceStub(channel)
             self.payloads = payload_pb2_grpc.PayloadServiceStub(channel)
             self.branches = branch_pb2_grpc.BranchServiceStub(channel)

@@ -30,6 +30,7 @@ from tallystick._model.json import (
     pointer,
     to_time,
 )
+from tallystick._model.limit import Limit
 from tallystick._model.listings import BranchInfo, LeaseInfo
 from tallystick._model.log import (
     MAIN,
@@ -72,6 +73,7 @@ from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArgume
 from tallystick.runs.json_conversion import reader
 from tallystick.runs.large_results import looks_like_reference
 from tallystick.runs.lifecycle import Runs
+from tallystick.runs.limit_block import LimitBlock
 from tallystick.runs.pause import Pause, PauseLeases
 from tallystick.runs.questions import Questions
 from tallystick.runs.scope import CURRENT, record_use
@@ -1173,6 +1175,27 @@ class Agent:
             max_workers: the number of threads, as for `ThreadPoolExecutor`.
         """
         return RunExecutor(max_workers)
+
+    def limit(self, limit: Limit, *, key: object = "", units: float = 1) -> LimitBlock:
+        """In a run, wait for a permit of a limit, and hold it for as long as a block lasts.
+
+        In a workflow, the block keeps its permit during waits and after a crash. Inside a step or a plain run, the
+        permit ends with the lease.
+
+        Example:
+            async with agent.limit(TENANT, key=tenant):
+                await write_report(tenant)
+
+        Args:
+            key: A text, an integer or a UUID. Each key is counted separately.
+            units: How much of the limit's rate the block uses up.
+
+        Raises:
+            Conflict: `RUN_CIRCLE`, the steps and blocks around this one hold all permits.
+            QuotaExceeded: `PERMIT_QUOTA`, the store has too many waiters or keys.
+            Unavailable: `BEHIND`, not all nodes have been upgraded.
+        """
+        return LimitBlock(limit, key, units)
 
     def use_run(self) -> None:
         """Make this thread part of the agent's run, for threads that `executor` has not started.

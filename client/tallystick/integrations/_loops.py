@@ -29,6 +29,7 @@ from pydantic import BaseModel
 from tallystick._blocking.portal import BorrowedPortal
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.limit import Limit
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.http_errors import is_rejection
@@ -38,6 +39,7 @@ from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import step_function
+from tallystick.runs.step_limit import StepLimit
 from tallystick.runs.threads import POOL_TASK, PoolTask
 from tallystick.workflows.emit import emit, usage
 from tallystick.workflows.execution import execution_of
@@ -69,6 +71,9 @@ class StepOptions(TypedDict, total=False):
     retry_on: RetryOn
     backoff: Backoff
     timeout_s: float
+    limit: Limit
+    limit_key: Callable[[], object]
+    limit_units: Callable[[], float] | float
 
 
 class _ModelRetries(RetryPolicy):
@@ -313,9 +318,12 @@ def _scope() -> Scope:
 
 def _policy(field: str, options: StepOptions, default: RetryPolicy) -> RetryPolicy:
     if not options.keys() <= StepOptions.__optional_keys__:
-        raise Invalid(f"{field} takes only attempts, retry_on, backoff and timeout_s", metadata={"field": field})
-    policy = replace(default, **options)
-    if problem := policy.problem():
+        known = "attempts, retry_on, backoff, timeout_s, limit, limit_key and limit_units"
+        raise Invalid(f"{field} takes only {known}", metadata={"field": field})
+    given: dict[str, Any] = dict(options)
+    of_limit = [given.pop(name, None) for name in ("limit", "limit_key", "limit_units")]
+    policy = replace(default, **given, limit=StepLimit(*of_limit) if any(of_limit) else None)
+    if problem := policy.problem() or (policy.limit and policy.limit.problem(())):
         raise Invalid(f"{field} {problem}", metadata={"field": field})
     return policy
 

@@ -45,6 +45,7 @@ ONCE_PER: Final[dict[str, tuple[str, ...]]] = {}
 """By label, the parameters in `once_per` of the steps that this process has defined with that option."""
 
 NAMED_STEP: Final = "agent.step"
+LIMIT: Final = "agent.limit"
 IN_LOOP: Final = ("loop", "place")
 """The parameters that identify a call in the loop of a framework's agent."""
 

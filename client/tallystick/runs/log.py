@@ -175,6 +175,10 @@ class AgentLog:
         self._unstored: dict[str, DeferredBegin] = {}
         """The deferred begins of the attempts whose end is not stored, by the name of their step."""
 
+    @property
+    def writer(self) -> StepRequests:
+        return self._writer
+
     def defer_begins(self, begun: Iterable[str]) -> None:
         """Store plain steps with one commit from now on. `begun` has the names of all that the run has begun."""
         self._begun = set(begun)

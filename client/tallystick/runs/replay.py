@@ -52,6 +52,7 @@ from tallystick.runs.stored_calls import StoredCalls
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
 
 if TYPE_CHECKING:
+    from tallystick.runs.permits import Permits
     from tallystick.secrets.guard import Guard
 
 Invoke: TypeAlias = "Callable[[StepCall, Scope, Mapping[str, object]], Awaitable[JSON]]"
@@ -188,6 +189,7 @@ class Replay:
 
     Attributes:
         control: None for a run that is no workflow.
+        permits: None until the code uses a limit.
         has_races: the code has called `Agent.first`.
         skips_pauses: a test has set it, so an attempt follows the last one at once.
     """
@@ -212,6 +214,7 @@ class Replay:
         self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
         self.cause: Final = Origin(run_module=module, run_classes=classes).cause
         self.control: Control | None = None
+        self.permits: Permits | None = None
         self.skips_pauses = self.has_races = False
         self._agent, self._module, self._classes = agent, module, classes
         self._gate, self._rng, self.guard = gate, rng, guard
@@ -288,6 +291,8 @@ class Replay:
             if scope.inside and call.name.startswith(self.run_name):
                 self.stored.add_inner(call.name, Origin.of(call.cause))
             if not call.has_outcome:
+                if self.permits:
+                    await self.permits.take_for_blocks(call)
                 call.began = scope.order.now()
                 return
             if not call.caller.is_thread:
@@ -471,7 +476,8 @@ class Replay:
             return result
 
         # A running step may be waiting for this one, or for the state that it has locked.
-        async with self._gate.step(may_join=bool(scope.inside) or has_state):
+        admitted = self._gate.step(may_join=bool(scope.inside) or has_state)
+        async with step.retry.limit.before(admitted, call, step_call.arguments) if step.retry.limit else admitted:
             scope.run.check_running()
             await self.notes.forget(call.to_forget)
             call.to_forget.clear()

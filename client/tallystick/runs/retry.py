@@ -9,10 +9,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from random import Random
-from typing import Any, Final, TypeAlias, final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
 
 from tallystick.errors import TallystickError
 from tallystick.runs.http_errors import retry_after_s
+
+if TYPE_CHECKING:
+    from tallystick.runs.step_limit import StepLimit
 
 ATTEMPTS: Final = 5
 """How often a failing step is tried in one call, unless `attempts` says otherwise."""
@@ -91,6 +94,7 @@ class RetryPolicy:
     retry_on: RetryOn | None = None
     backoff: Backoff = FIRST_PAUSE_S
     timeout_s: float | None = None
+    limit: StepLimit | None = None
 
     def problem(self) -> str | None:
         """Return what is wrong with the options, to follow the name of the step; None if they are valid."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast, overload
 
 from tallystick._util.must_await import MustAwait
@@ -19,6 +20,7 @@ from tallystick.runs.step_function import EFFECT_KEY, StepFunction, Unfreezing, 
 from tallystick.runs.step_types import AfterOneT, AfterTwoT, AsyncStep, Decorator, FilledT, P, PlainStep, ResultT
 
 if TYPE_CHECKING:
+    from tallystick._model.limit import Limit
     from tallystick.runs.scope import Scope
     from tallystick.runs.step_types import FilledAfterOne, FilledAfterTwo, FilledStep
 
@@ -49,6 +51,9 @@ def step(
     retry_on: RetryOn | None = None,
     backoff: Backoff = FIRST_PAUSE_S,
     timeout_s: float | None = None,
+    limit: Limit | None = None,
+    limit_key: str | Callable[..., object] | None = None,
+    limit_units: str | Callable[..., float] | float | None = None,
 ) -> Decorator: ...
 
 
@@ -63,6 +68,9 @@ def step(
     retry_on: RetryOn | None = None,
     backoff: Backoff = FIRST_PAUSE_S,
     timeout_s: float | None = None,
+    limit: Limit | None = None,
+    limit_key: str | Callable[..., object] | None = None,
+    limit_units: str | Callable[..., float] | float | None = None,
 ) -> Any:
     """Make a function a step, whose result is stored so that a run doesn't repeat the call after a crash.
 
@@ -112,6 +120,10 @@ def step(
             longer `Retry-After`, the step waits for that long, up to an hour.
         timeout_s: The time limit of each attempt in seconds, for an `async def` only. An attempt that takes longer
             fails with `TimeoutError`, although its effect may have happened.
+        limit: A `tallystick.Limit`, of which each attempt takes a permit. The wait doesn't count for `timeout_s`.
+        limit_key: The parameter whose values the limit counts separately. You can also pass a function that returns
+            the key. Its parameters name the arguments that it gets, as in `lambda order: order.customer`.
+        limit_units: How much of the limit's rate an attempt uses up: a number, a parameter, or such a function.
 
     Raises:
         Invalid: The options don't fit the function, or another function already has this name.
@@ -121,6 +133,10 @@ def step(
         if not callable(target):
             raise Invalid("step decorates a function", metadata={"field": "function"})
         retry = RetryPolicy(retry_on=retry_on, backoff=backoff, timeout_s=timeout_s)
+        if (limit, limit_key, limit_units) != (None, None, None):
+            from tallystick.runs.step_limit import StepLimit
+
+            retry = replace(retry, limit=StepLimit(cast("Limit", limit), limit_key, limit_units))
         return _wrap(
             step_function(
                 target, name=name, once_per=once_per, attempts=attempts, retry=retry, identified_by=identified_by

@@ -397,6 +397,8 @@ def _check(
         raise _refused(label, f"has no parameter {', '.join(missing)}, which once_per names")
     if (problem := retry.problem()) is not None:
         raise _refused(label, problem)
+    if retry.limit and (problem := retry.limit.problem(set(signature.parameters) - _FILLED)):
+        raise _refused(label, problem)
     if retry.timeout_s is not None and not is_async(function):
         raise _refused(
             label, "has a timeout_s, but only an `async def` can be interrupted. Give the call inside it a timeout"

@@ -19,6 +19,7 @@ from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast, overload
 from tallystick._blocking.portal import Portal
 from tallystick._model.conversion import encode_object
 from tallystick._model.json import JSON, JSONLike, decode, encode
+from tallystick._model.limit import Limit
 from tallystick._model.shaped import decode_result, encode_result, with_shape
 from tallystick._util.caller_thread import Submit
 from tallystick._util.must_await import must_await
@@ -27,6 +28,7 @@ from tallystick.leases.write_epoch import PauseGate
 from tallystick.outbox.apply_operations import apply_operation
 from tallystick.runs.asking import Asking
 from tallystick.runs.json_conversion import reader, sent_shape
+from tallystick.runs.limit_block import LimitBlock
 from tallystick.runs.log import Change, Effect, StoredStep
 from tallystick.runs.questions import Question, check_answer, schema_of
 from tallystick.runs.replay import Call, Replay
@@ -193,6 +195,10 @@ class TestAgent:
         """Return a pool of threads whose tasks belong to the code that submitted them."""
         return RunExecutor(max_workers)
 
+    def limit(self, limit: Limit, *, key: object = "", units: float = 1) -> LimitBlock:
+        """Return a block that is entered at once, since this test has no store."""
+        return LimitBlock(limit, key, units)
+
     def use_run(self) -> None:
         """Make this thread part of the run."""
         CURRENT.set(self._scope)
@@ -217,6 +223,10 @@ class SyncTestAgent:
     def ask(self, question: JSONLike, **options: Any) -> Any:
         """Return the answer that was given to `run`."""
         return self._portal.run(self._inner.ask(question, **options))
+
+    def limit(self, limit: Limit, *, key: object = "", units: float = 1) -> LimitBlock:
+        """Return a block that is entered at once, since this test has no store."""
+        return LimitBlock(limit, key, units)
 
     def use_run(self) -> None:
         """Make this thread part of the run."""

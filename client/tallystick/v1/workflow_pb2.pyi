@@ -184,6 +184,7 @@ class RunInfo(_message.Message):
     WANTS_MESSAGE_FIELD_NUMBER: _builtins.int
     QUESTIONS_FIELD_NUMBER: _builtins.int
     AWAITED_FIELD_NUMBER: _builtins.int
+    AWAITED_LIMIT_FIELD_NUMBER: _builtins.int
     CONDITIONS_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     OUTPUTS_FIELD_NUMBER: _builtins.int
@@ -228,6 +229,8 @@ class RunInfo(_message.Message):
     behind: _builtins.str
     """the id of the run that a queued run waits behind"""
     wants_message: _builtins.bool
+    awaited_limit: _builtins.str
+    """a limit for whose permit it waits"""
     token: _builtins.str
     """its steps have the names `run::TOKEN:00000000:...`"""
     outputs: _builtins.int
@@ -300,6 +303,7 @@ class RunInfo(_message.Message):
         wants_message: _builtins.bool = ...,
         questions: _abc.Iterable[_builtins.str] | None = ...,
         awaited: _abc.Iterable[Global___RunName] | None = ...,
+        awaited_limit: _builtins.str = ...,
         conditions: _abc.Iterable[Global___ValueCondition] | None = ...,
         token: _builtins.str = ...,
         outputs: _builtins.int = ...,
@@ -319,7 +323,7 @@ class RunInfo(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "cancel", b"cancel", "cancel_detail", b"cancel_detail", "conditions", b"conditions", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "unreported", b"unreported", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "awaited_limit", b"awaited_limit", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "cancel", b"cancel", "cancel_detail", b"cancel_detail", "conditions", b"conditions", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "unreported", b"unreported", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,7 +11,7 @@ from weakref import WeakSet
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
-from tallystick.runs.identity import ASK
+from tallystick.runs.identity import ASK, LIMIT
 from tallystick.runs.races import FIRST
 from tallystick.runs.replay import Call
 from tallystick.runs.retry import exit_as_error, mark_ordinary
@@ -32,7 +32,7 @@ RUN_CALLS: Final = 10_000
 
 EDIT_CONTEXT: Final = "agent.edit_context"
 READ_CONTEXT: Final = "agent.read_context"
-WAITS: Final = frozenset({RECEIVE, SLEEP, WAIT_FOR, "run.result", "agent.results", ASK})
+WAITS: Final = frozenset({RECEIVE, SLEEP, WAIT_FOR, "run.result", "agent.results", LIMIT, ASK})
 _COUNTED: Final = frozenset(
     {RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read", EDIT_CONTEXT, READ_CONTEXT}
 )
@@ -70,7 +70,7 @@ class WorkflowControl:
             main.uncancel()  # Otherwise `asyncio.timeout` in the cleanup would take its own cancel for this one.
         if call.label in _COUNTED and not call.caller.scope.inside:
             self._check_order(call)
-        self._call_count += 1
+        self._call_count += call.label != LIMIT
         if self._call_count > RUN_CALLS:
             raise QuotaExceeded(
                 f"run {self._stored.id!r} has made {RUN_CALLS} calls, the maximum. "

@@ -61,6 +61,7 @@ from tallystick.workflows.waits import Waits
 if TYPE_CHECKING:
     from tallystick._util.caller_thread import Submit
     from tallystick.runs.agent_step import Effect
+    from tallystick.runs.permits import Permits
     from tallystick.workflows.decorator import Workflow
 
 WAITING_S: Final = 2.0
@@ -261,6 +262,13 @@ class Execution:
     def scheduled(self) -> datetime | None:
         """The time for which a schedule has started the run. The node has put it into the id, in seconds."""
         return datetime.fromtimestamp(int(self.id.split("-")[2]), UTC) if self._stored.schedule else None
+
+    def new_permits(self) -> Permits:
+        """Return what takes its permits, when the code first uses a limit."""
+        from tallystick.workflows.permits import WorkflowPermits
+
+        parts = self._scope, self.waits, self.suspension, self.cancellation
+        return WorkflowPermits(*parts, has_run_before=self._stored.has_run_before)
 
     def has_read(self, seq: int) -> None:
         """Record that the code has read the state at a seq, which a retry needs again."""

@@ -43,6 +43,7 @@ class Wait:
         is_inside: a step waits, so the run cannot be suspended for it.
         question, runs: the id of a question, or the numbers of runs.
         ends: so many of these runs must end. With `wakes_on_failure`, one without a result is enough.
+        is_behind_block: it waits for a permit whose holder may need a worker.
     """
 
     call: str
@@ -53,6 +54,7 @@ class Wait:
     runs: tuple[int, ...] = ()
     ends: int = 1
     wakes_on_failure: bool = False
+    is_behind_block: bool = False
     condition: workflow_pb2.ValueCondition | None = None
 
 
@@ -68,6 +70,7 @@ class Suspension:
         calls: the number of calls outside steps that have not returned.
         waits: each with the future that interrupts it with an error.
         knows_cancel: the code has got the run's cancel, so that is no reason to wake it.
+        patience_at_limits: adjusts the patience to the waits for permits. None keeps the run on its worker.
     """
 
     def __init__(
@@ -85,12 +88,14 @@ class Suspension:
         self.calls = 0
         self.knows_cancel = False
         self.is_handed_back = False
+        self.patience_at_limits: Callable[[float], float | None] | None = None
         self.suspending: asyncio.Task[None] | None = None
         self._stored, self._code, self._lease = stored, code, lease
         self._patience_s, self._store, self._on_change = patience_s, store, on_change
         self._held = 0
         self._queued = 0
         self._readers = 0
+        self._behind_blocks = 0
         self._inner_waits: set[Wait] = set()
         self._in_steps: dict[Scope, asyncio.Task[Any]] = {}
         self._on_hold: set[Scope] = set()
@@ -102,6 +107,8 @@ class Suspension:
     @property
     def needs_worker(self) -> bool:
         """False while it cannot be suspended though it waits for another run, which may need this place."""
+        if self._behind_blocks and (self._idle_timer is None or self._awake_looks) and self.suspending is None:
+            return False
         return not (
             self._readers
             or any(wait.runs or wait.condition for wait in (self.waits if self._awake_looks else self._inner_waits))
@@ -228,6 +235,7 @@ class Suspension:
     def waiting(self, wait: Wait) -> Iterator[asyncio.Future[BaseException]]:
         """Count the block as a wait, and give it the future that interrupts it."""
         self.waits[wait] = self._loop.create_future()
+        self._behind_blocks += wait.is_behind_block
         if wait.is_inside:
             self._inner_waits.add(wait)
         try:
@@ -235,6 +243,7 @@ class Suspension:
             yield self.waits[wait]
         finally:
             del self.waits[wait]
+            self._behind_blocks -= wait.is_behind_block
             self._inner_waits.discard(wait)
             self._changed()
 
@@ -289,7 +298,9 @@ class Suspension:
         self._idle_timer, self._awake_looks = None, 0
         is_idle = 0 < self.calls - self._queued == self._held + len(self.waits) - len(self._inner_waits)
         if is_idle and self.suspending is None and not (self.over.done() or self._on_hold):
-            self._idle_timer = self._loop.call_later(self._patience_s, self._begin_suspending)
+            adjust = None if self.is_handed_back else self.patience_at_limits
+            if (patience_s := adjust(self._patience_s) if adjust else self._patience_s) is not None:
+                self._idle_timer = self._loop.call_later(patience_s, self._begin_suspending)
         self._offer_place()
 
     def _offer_place(self) -> None:
@@ -301,6 +312,8 @@ class Suspension:
         if is_at_work and not self.is_handed_back:
             self._stay_awake()
             return
+        if self.patience_at_limits and self.patience_at_limits(0) is None:
+            is_at_work = True  # It is handed back, and has to wait for its permits on another worker.
         # The request is made now, since a cancel or another call may come before the task begins.
         waits = list(self.waits)
         times = [max(1, wait.until_unix_ms) for wait in waits if wait.until_unix_ms is not None]

@@ -293,6 +293,7 @@ def _detail(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> 
         return why_unserved(run.workflow, run.takers)
     awaited = [
         *(["a message"] if run.wants_message else []),
+        *([f"a permit of limit {run.awaited_limit}"] if run.awaited_limit else []),
         *(
             f"a value at {each.path!r} of {'agent' if each.branch else 'context'} {each.name}"
             if each.name

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import aclosing, suppress
+from contextlib import aclosing, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -117,8 +117,9 @@ class Waits:
         tasks: list[asyncio.Task[Any]] = [] if look is None else [asyncio.create_task(look())]
         if wait.until_unix_ms is not None:
             tasks.append(asyncio.create_task(self.sleep_until(wait.until_unix_ms)))
+        permits = self._replay.permits if wait.runs and wait.until_unix_ms is None else None
         try:
-            with self._suspension.waiting(wait) as interrupt:
+            with permits.awaiting(wait.runs) if permits else nullcontext(), self._suspension.waiting(wait) as interrupt:
                 self._cancellation.interrupt_waits()
                 await asyncio.wait([interrupt, *tasks], return_when=asyncio.FIRST_COMPLETED)
         finally:

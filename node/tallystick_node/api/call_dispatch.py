@@ -46,7 +46,7 @@ _ALWAYS_SERVED: Final = ("/grpc.health.v1.Health/", "/tallystick.v1.ClusterServi
 _WORKFLOWS: Final = "/tallystick.v1.WorkflowService/"
 _OF_WORKERS: Final = frozenset(
     f"{_WORKFLOWS}{name}" for name in ("WatchWork", "WatchInbox", "WatchPause", "WatchValue")
-)
+) | {"/tallystick.v1.PermitService/WatchPermit"}
 _WAITS: Final = _OF_WORKERS | {f"{_WORKFLOWS}FollowRun"}
 """These don't count as calls, or those who wait for runs could keep out the worker that would end their wait."""
 _SHAREABLE: Final = _WAITS | {"/tallystick.v1.StateService/Watch"}

@@ -41,6 +41,7 @@ _COMMANDS: Final = {
     "worker": "List the live workers.",
     "run": "Start, inspect, check, cancel and retry runs of workflows.",
     "schedule": "List the schedules that start workflows.",
+    "limit": "List the runs that hold or wait for permits.",
     "questions": "List the open questions of agents, oldest first.",
     "answer": "Answer an open question of an agent.",
     "team": "Checkpoint and roll back several agents together.",

@@ -319,6 +319,21 @@ SUSPECT_WAIT_MS: Final = 60_000
 SUSPECT_ALONE_MS: Final = 300_000
 """How long a run that fails with its next lost worker keeps other runs off its worker, unless it completes a step."""
 
+PERMITS: Final = 100_000
+"""Holders and waiters at all limits of a store."""
+
+PERMITS_OF_RUN: Final = 10_000
+"""Permits that one run holds or waits for."""
+
+RATE_KEYS: Final = 100_000
+"""Limits and keys of a store whose rate is being counted. One is forgotten soon after it could grant a permit again."""
+
+PERMIT_OFFER_MS: Final = 5000
+"""A waiter at a limit without a rate is passed over if no worker takes its permit within this time."""
+
+PERMIT_CLOCK_AHEAD_MS: Final = 10_000
+"""If a limit was last served this far in the future, that clock was wrong, and its rate counts from now."""
+
 CIRCLE_RUNS: Final = 10_000
 """Runs that are followed to find out whether a run would wait for itself."""
 

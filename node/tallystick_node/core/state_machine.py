@@ -37,7 +37,7 @@ from tallystick_node.core import (
 )
 from tallystick_node.core.hashing import pack_u64
 from tallystick_node.core.types import Applied, Refusal
-from tallystick_node.core.workflows import conditions, inbox, output, runs, schedules, uploads
+from tallystick_node.core.workflows import conditions, inbox, output, permits, runs, schedules, uploads
 from tallystick_node.core.workflows.records import WorkflowEvent, WorkflowTables
 from tallystick_node.versions import Since
 
@@ -222,6 +222,10 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         ),
         _command(schedules.DeleteSchedule, schedules.delete, Since.WORKFLOWS),
         _command(schedules.FireSchedule, schedules.fire, Since.WORKFLOWS),
+        _command(permits.AskPermit, permits.ask, Since.PERMITS),
+        _command(permits.ReleasePermit, permits.release, Since.PERMITS),
+        _command(permits.SetAwaitedRuns, permits.set_awaited, Since.PERMITS),
+        _command(permits.ServeWaiters, permits.serve_waiters, Since.PERMITS),
     ]
 )
 """All commands. Each has a message of its name in `log.proto`, with the same fields (`encoding/commands.py`)."""

@@ -25,6 +25,7 @@ from tallystick_node.api.leases import LeaseServicer
 from tallystick_node.api.logs import StateServicer
 from tallystick_node.api.maintenance import MaintenanceServicer
 from tallystick_node.api.payloads import PayloadServicer
+from tallystick_node.api.permits import PermitServicer
 from tallystick_node.api.reads import ReadServicer
 from tallystick_node.api.retention import RetentionServicer
 from tallystick_node.api.schemas import SchemaServicer
@@ -66,6 +67,7 @@ from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.services.erased_files import ErasedFiles
 from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tallystick_node.services.payload_collection import PayloadCollectionTask
+from tallystick_node.services.permit_timer import PermitTimer
 from tallystick_node.services.read_gate import ReadGate
 from tallystick_node.services.readiness import Readiness
 from tallystick_node.services.replicated_log import ReplicatedLog
@@ -118,7 +120,9 @@ class NodeParts:
         self._build_guard()
         self._build_tasks()
         self._build_links(on_removed)
-        self._applier.listeners.extend((self.erased_files, self._registry, self.workflow_changes, self.value_changes))
+        self._applier.listeners.extend(
+            (self.erased_files, self._registry, self.permit_timer, self.workflow_changes, self.value_changes)
+        )
         self._applier.lease_listeners.append(self.lease_expiry)
         self._build_snapshots()
         self.auto_join = AutoJoin(
@@ -187,6 +191,7 @@ class NodeParts:
         self.payload_collection = PayloadCollectionTask(log, reads.payloads, config.payload_grace_s)
         self.workflow_changes = WorkflowChanges(reads.workflows)
         self.run_changes = PassOnTask(log, reads.workflows, self.workflow_changes)
+        self.permit_timer = PermitTimer(log, reads.workflows.permits)
         self.run_removal = RunRemovalTask(
             log, reads.workflows, self.workflow_changes, config.runs_kept_s, config.run_output_kept_s
         )
@@ -344,6 +349,7 @@ class NodeParts:
             self.maintenance,
             ErasureServicer(log, reads, headers, self.replica, self.erased_files, self._config, self._host.files),
             ReadServicer(log, reads, headers),
+            PermitServicer(log, reads, headers, self.workflow_changes),
             WorkflowServicer(log, reads, headers, self.workflow_changes, self.value_changes, self.workers),
         ]
         return ClientServer(self._host, servicers, self._config.max_concurrent_calls, self.guard, self._interceptors)
@@ -380,6 +386,7 @@ class NodeParts:
             self.guard.refusals.counts,
             lambda: self._log.read_in_steps(self.database.reads.activities.count_unended_runs()),
             lambda: workflow_metrics(self._log, self.database.reads, self.workers),
+            lambda: self._log.read_or_stop(self.database.reads.workflows.permits.count_waiters),
         )
         return WebServer(
             HubRooms(contexts.merged, contexts.hub, self.time.unix_ms),

@@ -160,6 +160,7 @@ class Node:
         tasks.start("runs", parts.run_removal.run, restarts=True)
         tasks.start("value changes", parts.value_changes.run, restarts=True)
         tasks.start("run changes", parts.run_changes.run, restarts=True)
+        tasks.start("permits", parts.permit_timer.run, restarts=True)
         tasks.start("retention", parts.retention_task.run, restarts=True)
         tasks.start("checkpoints", self._sync_state_regularly)
         tasks.start("look around", self._check_regularly, restarts=True)

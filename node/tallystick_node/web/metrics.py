@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -96,6 +97,7 @@ class NodeSources(NamedTuple):
     access_refusals: Mapping[tuple[str, bool], int]
     count_runs: Callable[[], Awaitable[Mapping[RunStatus, int]]]
     of_workflows: Callable[[], Awaitable[list[Metric]]]
+    count_limit_waiters: Callable[[], int]
 
 
 class Metrics:
@@ -128,6 +130,9 @@ class Metrics:
         ends_s = {setting: ms / 1000 for setting, ms in self._node.certificate_ends_ms.items()}
         yield _gauges("certificate_expiry_timestamp_seconds", "Time when a certificate expires", "setting", ends_s)
         yield from _of_cluster(report)
+        with suppress(TallystickError):
+            waiters = self._node.count_limit_waiters()
+            yield GaugeMetricFamily("tallystick_limit_waiters", "Runs that wait at a limit", value=waiters)
         yield from self._of_disk()
         yield from self._of_refusals()
         links = GaugeMetricFamily("tallystick_peer_link", "1 for each link to a peer", labels=["peer", "transport"])

@@ -155,6 +155,12 @@ async def openings(node):
     async with node.cluster.connect(NAMESPACE) as admin:
         payload = await admin.payloads.put(rng.randbytes(4 << 20))
         await admin.agent("one").start("unserved", id="r")
+        ref = {**IN, "agent": "waiter"}
+        lease = request_of("AcquireLease", agent=ref, holder="test", ttl_ms=3_600_000)
+        await admin._calls.write(lambda node: node.leases.AcquireLease, lease, key="", timeout_s=None)
+        for call in "holds", "waits":
+            ask = request_of("AskPermit", agent=ref, epoch=1, call=call, limit="l", concurrency=1, idempotency_key=call)
+            waiter = await admin._calls.write(lambda node: node.permits.AskPermit, ask, key="", timeout_s=None)
         async with admin.context("large") as large:
             for _ in range(6):
                 large.text("text").append(rng.randbytes(200_000).hex())
@@ -172,6 +178,7 @@ async def openings(node):
         "WatchChanged": {**IN, "observed": {"logs": [{"agent": "one", "seq": 999}]}},
         "WatchInbox": ONE,
         "WatchPause": ONE,
+        "WatchPermit": {"agent": {**IN, "agent": "waiter"}, "number": waiter.number},
         "WatchValue": {**IN, "condition": {"name": "one", "branch": "main", "has_existed": True}},
         "WatchWork": {"work": TEAM},
     }

@@ -64,6 +64,7 @@ RUN: Final = frozenset(
         "answer",
         "agent",
         "lease",
+        "limit",
         "retention",
         "schema",
         "team",

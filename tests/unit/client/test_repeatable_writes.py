@@ -14,12 +14,12 @@ GUIDE = Path(__file__).parents[3] / "docs/guides/agents.md"
 LOCAL_CLASSES = "CounterView Iterator ListView MapView Presence RegisterView Secrets SetView TextAnchor TextView"
 NO_WRITES = {
     "Access": "get whoami",
-    "Agent": "check_versions drift executor get_run on_branch outbox results stream upcast use_run",
+    "Agent": "check_versions drift executor get_run limit on_branch outbox results stream upcast use_run",
     "AppendStream": "close flush",  # they report the errors of appends, which have keys
     "BoardView": "add check claims get items keys remove set tasks values",
     "Claim": "end",
     "Client": "agent check_runs close context join_session observe questions runs schedules status statuses "
-    "stored_context team verify_contexts watch watch_changed worker",
+    "permits stored_context team verify_contexts watch watch_changed worker workers",
     "Context": "blame board changes counter flush forget_refused history list map observe on_refused overlaps redo "
     "register resolve set show since text to_json transaction undo unix_ms",
     "History": "diff drift",

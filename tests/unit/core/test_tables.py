@@ -37,6 +37,7 @@ VERSIONS = {
     "EndRun": (7, 8),
     **dict.fromkeys(["RetryRun", "ResumeRuns"], (7, 7)),
     **dict.fromkeys(["PassOnChanges", "TakeMessage"], (7, 7)),
+    **dict.fromkeys(["AskPermit", "ReleasePermit", "SetAwaitedRuns", "ServeWaiters"], (8, 8)),
     **dict.fromkeys(["DeleteSchedule", "FireSchedule"], (7, 7)),
 }
 """The versions that read a command without its optional fields, and with all of them. Others need 1."""

@@ -47,7 +47,7 @@ from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn
 from tallystick_node.core.teams import ContextCursor, DeleteTeamCheckpoint, TakeTeamCheckpoint
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import LogRecord, RememberedKey, Target
-from tallystick_node.core.workflows import conditions, inbox, output, runs, schedules
+from tallystick_node.core.workflows import conditions, inbox, output, permits, runs, schedules
 from tallystick_node.core.workflows.records import OutputEvent, OutputKind, RunStatus
 from tallystick_node.encoding.commands import (
     batch_commands,
@@ -183,6 +183,12 @@ SAMPLES = [
     output.AddOutput(7, AGENT, 2, 3, 4, (OutputEvent(OutputKind.USAGE, "s", 5, b'{"tokens":6}'),), 7, 8),
     inbox.SendMessage(7, AGENT, "key", b"[1]", "me", "token"),
     inbox.TakeMessage(7, AGENT, 2, 3, "s", step_begun_mutation("s", 1, b"", ""), TAKEN, "me", 4),
+    permits.AskPermit(
+        7, AGENT, 2, "s", "l", "k", 3, 4, 5, outlasts_lease=True, around=(6,), idempotency_key="i", is_repeated=True
+    ),
+    permits.ReleasePermit(7, AGENT, 2, 3),
+    permits.SetAwaitedRuns(7, AGENT, 2, 3, (4,)),
+    permits.ServeWaiters(7),
     schedules.SetSchedule(
         7, AGENT, "daily", "w", b"[1]", "0 9 * * *", "Europe/Berlin", 2, "me", "key", "token", budget=b'{"d":1}'
     ),

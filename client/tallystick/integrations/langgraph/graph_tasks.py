@@ -11,9 +11,10 @@ import asyncio
 import re
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -30,6 +31,7 @@ from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops import LoopOptions
 from tallystick.integrations.langgraph.effect_inputs import content_digest
+from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.notes import BEGUN, Note
@@ -120,6 +122,7 @@ class GraphTasks(BaseCallbackHandler):
         self._failed_names: dict[tuple[Scope, str], list[str]] = {}
         self._callers: dict[str, Scope] = {}
         self._lock = threading.Lock()
+        self._permits = GraphPermits(scope.run) if options.model.limit or options.tool.limit else None
         self._limit, self._late = asyncio.timeout(None), self._root
 
     @asynccontextmanager
@@ -127,7 +130,7 @@ class GraphTasks(BaseCallbackHandler):
         """Let the block invoke the graph. It ends with `TimeoutError` if a call exceeds its `timeout_s`."""
         _RUNNING.set(self)
         try:
-            with CURRENT.narrowed_by(self._scope_of_code):
+            with CURRENT.narrowed_by(self._scope_of_code), self._permits.running() if self._permits else nullcontext():
                 async with self._limit:
                     yield
         except TimeoutError:
@@ -236,6 +239,8 @@ class GraphTasks(BaseCallbackHandler):
 
     def on_tool_end(self, output: Any, *, run_id: UUID, **_: Any) -> None:
         part = self._open.get(run_id)
+        if part and self._permits and self._permits.has_missed(run_id):
+            raise Invalid(f"{part.label} has blocked the event loop, so it couldn't wait for its limit. Use ainvoke")
         self._end(run_id, None)
         if part and part.parent and not part.is_in_step:
             part.parent.results[part] = output
@@ -298,7 +303,9 @@ class GraphTasks(BaseCallbackHandler):
             name = failed.pop() if failed else call_name(self._run.name, label, digest, outer.counts.next(digest))
         part = Part(label, parent.ns, parent.task, self._scope(outer, name), outer, retry)
         part.request, part.is_in_step = request, parent.is_in_step or outer is not parent.scope
-        self._begin(run_id, parent, part, retry.timeout_s)
+        self._begin(run_id, parent, part, None if retry.limit else retry.timeout_s)
+        if self._permits and retry.limit:
+            self._permits.begin(run_id, retry.limit, part.scope, partial(self._start_timer, part, retry.timeout_s))
         return part
 
     def _scope(self, outer: Scope, name: str) -> Scope:
@@ -309,15 +316,18 @@ class GraphTasks(BaseCallbackHandler):
         scope.record_call(_tasks_in(scope))
         return scope
 
-    def _begin(self, run_id: UUID, parent: Part, part: Part, timeout_s: float | None) -> None:
+    def _start_timer(self, part: Part, timeout_s: float | None) -> None:
         def expire() -> None:
             if not self._limit.expired():
                 self._late = part
                 self._limit.reschedule(0)
 
+        part.timer = self._run.loop.call_later(timeout_s, expire) if timeout_s else None
+
+    def _begin(self, run_id: UUID, parent: Part, part: Part, timeout_s: float | None) -> None:
         def begin() -> None:
             self._execution.suspension.count_call(part.outer, 1)
-            part.timer = self._run.loop.call_later(timeout_s, expire) if timeout_s else None
+            self._start_timer(part, timeout_s)
 
         if self._execution.suspension.over.done():  # LangGraph would pass a suspension to a node's error handler.
             raise Suspended
@@ -347,6 +357,8 @@ class GraphTasks(BaseCallbackHandler):
 
         def end() -> None:
             suspension.count_call(part.outer, -1)
+            if self._permits:
+                self._permits.end(run_id)
             if part.timer is not None:
                 part.timer.cancel()
             if error is not None and not suspension.over.done():

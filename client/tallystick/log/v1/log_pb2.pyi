@@ -208,6 +208,10 @@ class Command(_message.Message):
     FIRE_SCHEDULE_FIELD_NUMBER: _builtins.int
     WAKE_RUNS_FIELD_NUMBER: _builtins.int
     PASS_ON_CHANGES_FIELD_NUMBER: _builtins.int
+    ASK_PERMIT_FIELD_NUMBER: _builtins.int
+    RELEASE_PERMIT_FIELD_NUMBER: _builtins.int
+    SET_AWAITED_RUNS_FIELD_NUMBER: _builtins.int
+    SERVE_WAITERS_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
     time_unix_ms: _builtins.int
     """cluster time of the proposal"""
@@ -320,6 +324,14 @@ class Command(_message.Message):
     def wake_runs(self) -> Global___WakeRuns: ...
     @_builtins.property
     def pass_on_changes(self) -> Global___PassOnChanges: ...
+    @_builtins.property
+    def ask_permit(self) -> Global___AskPermit: ...
+    @_builtins.property
+    def release_permit(self) -> Global___ReleasePermit: ...
+    @_builtins.property
+    def set_awaited_runs(self) -> Global___SetAwaitedRuns: ...
+    @_builtins.property
+    def serve_waiters(self) -> Global___ServeWaiters: ...
     def __init__(
         self,
         *,
@@ -376,15 +388,19 @@ class Command(_message.Message):
         fire_schedule: Global___FireSchedule | None = ...,
         wake_runs: Global___WakeRuns | None = ...,
         pass_on_changes: Global___PassOnChanges | None = ...,
+        ask_permit: Global___AskPermit | None = ...,
+        release_permit: Global___ReleasePermit | None = ...,
+        set_awaited_runs: Global___SetAwaitedRuns | None = ...,
+        serve_waiters: Global___ServeWaiters | None = ...,
         access: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "set_access", b"set_access", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "set_access", b"set_access", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__access: _TypeAlias = _typing.Literal["access"]  # noqa: Y015
     _WhichOneofArgType__access: _TypeAlias = _typing.Literal["_access", b"_access"]  # noqa: Y015
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent", "set_access", "erase_agent", "start_run", "claim_runs", "suspend_run", "end_run", "cancel_run", "retry_run", "resume_runs", "remove_ended_runs", "add_output", "send_message", "take_message", "set_schedule", "delete_schedule", "fire_schedule", "wake_runs", "pass_on_changes"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent", "set_access", "erase_agent", "start_run", "claim_runs", "suspend_run", "end_run", "cancel_run", "retry_run", "resume_runs", "remove_ended_runs", "add_output", "send_message", "take_message", "set_schedule", "delete_schedule", "fire_schedule", "wake_runs", "pass_on_changes", "ask_permit", "release_permit", "set_awaited_runs", "serve_waiters"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__access) -> _WhichOneofReturnType__access | None: ...
@@ -2674,3 +2690,128 @@ class FireSchedule(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FireSchedule: _TypeAlias = FireSchedule  # noqa: Y015
+
+@_typing.final
+class AskPermit(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    CALL_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    CONCURRENCY_FIELD_NUMBER: _builtins.int
+    INTERVAL_NS_FIELD_NUMBER: _builtins.int
+    UNITS_FIELD_NUMBER: _builtins.int
+    OUTLASTS_LEASE_FIELD_NUMBER: _builtins.int
+    AROUND_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    IS_REPEATED_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    call: _builtins.str
+    limit: _builtins.str
+    key: _builtins.str
+    concurrency: _builtins.int
+    interval_ns: _builtins.int
+    units: _builtins.int
+    outlasts_lease: _builtins.bool
+    idempotency_key: _builtins.str
+    is_repeated: _builtins.bool
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    @_builtins.property
+    def around(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        epoch: _builtins.int = ...,
+        call: _builtins.str = ...,
+        limit: _builtins.str = ...,
+        key: _builtins.str = ...,
+        concurrency: _builtins.int = ...,
+        interval_ns: _builtins.int = ...,
+        units: _builtins.int = ...,
+        outlasts_lease: _builtins.bool = ...,
+        around: _abc.Iterable[_builtins.int] | None = ...,
+        idempotency_key: _builtins.str = ...,
+        is_repeated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["around", b"around", "call", b"call", "concurrency", b"concurrency", "epoch", b"epoch", "idempotency_key", b"idempotency_key", "interval_ns", b"interval_ns", "is_repeated", b"is_repeated", "key", b"key", "limit", b"limit", "outlasts_lease", b"outlasts_lease", "target", b"target", "units", b"units"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AskPermit: _TypeAlias = AskPermit  # noqa: Y015
+
+@_typing.final
+class ReleasePermit(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    number: _builtins.int
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        epoch: _builtins.int = ...,
+        number: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "number", b"number", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleasePermit: _TypeAlias = ReleasePermit  # noqa: Y015
+
+@_typing.final
+class SetAwaitedRuns(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    RUNS_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    number: _builtins.int
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    @_builtins.property
+    def runs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        epoch: _builtins.int = ...,
+        number: _builtins.int = ...,
+        runs: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "number", b"number", "runs", b"runs", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetAwaitedRuns: _TypeAlias = SetAwaitedRuns  # noqa: Y015
+
+@_typing.final
+class ServeWaiters(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServeWaiters: _TypeAlias = ServeWaiters  # noqa: Y015

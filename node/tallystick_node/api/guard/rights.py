@@ -370,6 +370,14 @@ RIGHTS: Final[Mapping[str, Row]] = {
         FindOpenRuns=_any(READ),
         EndRun=_with_runs(_agent(WRITE)),
     ),
+    **_rows(
+        "PermitService",
+        AskPermit=_agent(WRITE),
+        WatchPermit=_agent(READ),
+        ReleasePermit=_agent(WRITE),
+        SetAwaitedRuns=_agent(WRITE),
+        ListPermits=lambda request: _named_or_prefix(request, READ),
+    ),
     **_rows("CausalityService", Compare=_compare, Changed=_changed, WatchChanged=_changed),
     **_rows(
         "ContextService",

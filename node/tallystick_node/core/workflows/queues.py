@@ -85,6 +85,9 @@ def end_run(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, no
     save_text(tables, run, Text.RESULT, result, now)
     rows.note_end(run, status)
     rows.save_mark(run, Mark.RESERVED, ())
+    for permit in rows.permits.of_agent(run.target) if run.has_turn else ():
+        if permit.run == run.number:
+            rows.permits.remove(permit)
     events = release(tables, run, now, actor)
     if status is not RunStatus.FAILED:  # A retry still needs the answers.
         events += withdraw_questions(tables, run, now, waits)

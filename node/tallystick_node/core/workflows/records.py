@@ -15,6 +15,7 @@ from tallystick_node.core.hashing import hash_parts, pack_u64
 from tallystick_node.core.json_values import parse_json
 from tallystick_node.core.payloads import find_payload_ids
 from tallystick_node.core.types import MAIN, Target
+from tallystick_node.core.workflows.permit_records import PermitTables
 
 NEVER: Final = 0
 """The due time of a run that waits for something else than a time."""
@@ -303,6 +304,9 @@ class WorkflowTables(Protocol):
     """How many runs the command has woken because other runs have ended. `end_command` sets it to 0."""
 
     @property
+    def permits(self) -> PermitTables: ...
+
+    @property
     def exist(self) -> bool:
         """Whether `create` was ever called."""
         ...
@@ -312,7 +316,7 @@ class WorkflowTables(Protocol):
         ...
 
     def index_by_workflow(self) -> None:
-        """Add the index for listings unless it exists. Nodes before peer version 1.8 can't read a copy that has it."""
+        """Add the index for listings and the tables of permits, which nodes before peer version 1.8 can't read."""
         ...
 
     @property

@@ -24,7 +24,7 @@ from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseEvent
 from tallystick_node.core.logs import DeletedEvent, MutationEvent, ensure_log
 from tallystick_node.core.steps import StepResult
 from tallystick_node.core.types import MAIN, Applied, Target
-from tallystick_node.core.workflows import budgets, lineage, suspects
+from tallystick_node.core.workflows import budgets, lineage, permits, suspects
 from tallystick_node.core.workflows.cancels import cancel_children, cancel_runs
 from tallystick_node.core.workflows.queues import (
     end_run,
@@ -596,6 +596,8 @@ def follow(tables: Tables, applied: Applied, now: int) -> Applied:
     step = applied.outcome
     if events and isinstance(step, StepResult) and step.end is not None and step.record.status.is_completed:
         note_progress(tables, step.end.target)
+    if rows.permits.count or rows.permits.changed:
+        permits.follow(tables, applied, now)
     if (hash_ := rows.end_command(tables.position + 1)) is None:
         return applied
     changed = WorkflowEvent(tables.position + 1, hash_, now)

@@ -38,6 +38,7 @@ from tallystick_node.storage.limits import COUNTED_WORKFLOWS
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
 from tallystick_node.storage.state.due_rows import BEGUN_RUNS, DUE_SCHEDULES, QUEUED_RUNS, TIMED_RUNS, DueRows, Timed
+from tallystick_node.storage.state.permits import PERMIT_TABLES, SqlPermitTables
 
 T = TypeVar("T")
 
@@ -191,6 +192,7 @@ class SqlWorkflowTables:
         self._records = OrderedDict[int, RunRecord]()
         self._records_by_id: dict[tuple[str, str, str], RunRecord] = {}
         self._due_rows = DueRows(sql)
+        self.permits: Final = SqlPermitTables(sql, self._select, self._put, self._delete, self._note)
         self._answers: dict[object, object] = {}
         self._answered_at = 0
         self._changed_agents: dict[Target, set[WorkerNews]] | None = {}
@@ -204,6 +206,7 @@ class SqlWorkflowTables:
         """Load what is kept in memory from the database."""
         self.exist = self.may_have_pending = self._sql.format >= WORKFLOWS_FORMAT
         self._is_indexed = self._sql.format >= INDEXED_FORMAT
+        self.permits.reset(exist=self._is_indexed)
         self.may_have_budgets = self._is_indexed and self._sql.row("SELECT 1 FROM budgets LIMIT 1") is not None
         self._records.clear()
         self._records_by_id.clear()
@@ -224,7 +227,7 @@ class SqlWorkflowTables:
 
     def index_by_workflow(self) -> None:
         if not self._is_indexed:
-            for statement in (WORKFLOW_INDEX, BEGUN_INDEX, BUDGETS_TABLE):
+            for statement in (WORKFLOW_INDEX, BEGUN_INDEX, BUDGETS_TABLE, *PERMIT_TABLES):
                 self._sql.execute(statement)
             self._sql.execute(f"PRAGMA user_version = {INDEXED_FORMAT}")
             self._is_indexed = True
@@ -838,12 +841,13 @@ def check_workflows(sql: SqliteConnection) -> None:
     """Raise DatabaseDamagedError if a row of workflows is damaged, or lacks the row that it belongs to."""
     if sql.format < WORKFLOWS_FORMAT:
         return
-    later = ("budgets",) if sql.format >= INDEXED_FORMAT else ()
+    later = ("budgets", "permits", "permit_times") if sql.format >= INDEXED_FORMAT else ()
     for table in ("workflows", *later, "pending_cancels", "pending_wakes", "payload_releases", *_OF_AGENTS, *_OF_RUNS):
         with closing(sql.each(f"SELECT * FROM {table}")) as rows:
             for row in rows:
                 _checked(sql, table, row)
     unpaired = [
+        *(["permits WHERE run AND run NOT IN (SELECT number FROM runs WHERE status < 4)"] if later else []),
         "runs WHERE NOT EXISTS (SELECT 1 FROM run_texts WHERE run = number AND which = 1)",
         *(f"{table} WHERE run NOT IN (SELECT number FROM runs)" for table in _OF_RUNS),
         *(f"{table} WHERE (namespace, agent) NOT IN (SELECT namespace, agent FROM logs)" for table in _OF_AGENTS),

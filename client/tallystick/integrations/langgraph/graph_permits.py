@@ -1,0 +1,82 @@
+"""The permits of a graph's model calls and tool calls, which are no steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Final, NamedTuple, cast
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.tracers.context import register_configure_hook
+
+from tallystick._util.caller_thread import run_with_callbacks, running_loop
+from tallystick.runs.limit_block import AROUND
+from tallystick.runs.permits import Permit, Permits, permits_of
+from tallystick.runs.replay import Call
+from tallystick.runs.run import Run
+from tallystick.runs.scope import Caller, Scope, outside_runs
+from tallystick.runs.step_limit import StepLimit
+
+_LIMITING: Final[ContextVar[GraphPermits | None]] = ContextVar("tallystick_graph_permits", default=None)
+register_configure_hook(_LIMITING, inheritable=True)
+
+
+class _Wanted(NamedTuple):
+    permit: Permit
+    scope: Scope
+    on_taken: Callable[[], None]
+
+
+class GraphPermits(BaseCallbackHandler):
+    """Holds a call back until it has its permit. LangChain awaits these callbacks after those of `GraphTasks`."""
+
+    raise_error = ignore_chain = True
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._permits = cast("Permits", permits_of(run))
+        self._wanted: dict[UUID, _Wanted] = {}
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Get the callbacks of all calls in the block."""
+        _LIMITING.set(self)
+        try:
+            yield
+        finally:
+            _LIMITING.set(None)
+
+    def begin(self, run_id: UUID, limit: StepLimit, scope: Scope, on_taken: Callable[[], None]) -> None:
+        """Record that a call needs a permit. A thread waits here, since LangChain would ignore a coroutine's error."""
+        outer = [each.permit for each in list(self._wanted.values()) if each.scope in scope.chain]
+        key, units = limit.key_and_units({})
+        permit = Permit(self._permits, limit.limit, key, units, scope.inside, around=(*AROUND.get(), *outer))
+        self._wanted[run_id] = _Wanted(permit, scope, on_taken)
+        if running_loop() is not self._run.loop:
+            run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._take(run_id=run_id))
+
+    def has_missed(self, run_id: UUID) -> bool:
+        """Return whether a call runs without its permit, as a blocking call on the event loop does."""
+        return run_id in self._wanted and not self._wanted[run_id].permit.is_held
+
+    def end(self, run_id: UUID) -> None:
+        """Release the permit of a call, if it has one."""
+        if wanted := self._wanted.pop(run_id, None):
+            self._permits.release(wanted.permit)
+
+    async def _take(self, *_: Any, run_id: UUID, **_event: Any) -> None:
+        if running_loop() is self._run.loop and (wanted := self._wanted.get(run_id)):
+            call = Call(Caller(wanted.scope, is_thread=False, handling=None), "", "", wanted.scope.inside)
+            with outside_runs():
+                await self._permits.take(wanted.permit, call)
+            self._run.check_running()
+            if wanted.permit.is_over:  # Its task was cancelled while its thread waited.
+                raise RuntimeError("the graph no longer waits for this call")
+            wanted.on_taken()
+
+    on_llm_start = on_chat_model_start = on_tool_start = _take
+
+    async def on_llm_new_token(self, *_: Any, **_event: Any) -> None:
+        """LangChain would give the inherited method a thread for each token."""

@@ -1,0 +1,303 @@
+"""Takes and releases the permits of one execution of a run.
+
+A run has one place in the queue of a limit, so its calls line up here, and only the first one asks the node. Permits
+are released in the background. The code therefore continues in the same order as in a replay, which releases nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter, OrderedDict
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+
+from tallystick._model.limit import LIMIT_CONCURRENCY, RATE_GRANT_MS, Limit, circle_at
+from tallystick._model.log import Consistency
+from tallystick._rpc.endpoint import Endpoint
+from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
+from tallystick._rpc.watch import follow
+from tallystick._shared.calls import ClientCalls
+from tallystick._shared.keyed_locks import KeyedLocks
+from tallystick._util.shield import shield
+from tallystick.errors import Refused, TallystickError, Unavailable, Undecided
+from tallystick.runs.limit_block import AROUND
+from tallystick.runs.log import AgentLog
+from tallystick.runs.retry import mark_final, mark_ordinary
+from tallystick.runs.scope import outside_runs
+from tallystick.v1 import permit_pb2 as pb
+
+if TYPE_CHECKING:
+    from tallystick.runs.replay import Call
+    from tallystick.runs.run import Run
+
+Look: TypeAlias = Callable[[], Coroutine[object, None, object]]
+
+_SEND_AGAIN_S: Final = 1.0
+_AWAITED_RUNS: Final = 10_000
+
+
+@dataclass(slots=True, eq=False)
+class Permit:
+    """The permit that one attempt or one block needs.
+
+    Attributes:
+        name: the node releases it when a step of this name ends.
+        number: that of its row, while it has one.
+        is_over: its attempt or block has ended.
+        asking: its last request, which goes on if the caller is cancelled.
+        awaited: the runs that the code waits for under it.
+    """
+
+    owner: Permits
+    limit: Limit
+    key: str
+    units: int
+    name: str = ""
+    outlasts_lease: bool = False
+    around: tuple[Permit, ...] = field(default_factory=AROUND.get)
+    number: int = 0
+    is_held: bool = False
+    is_over: bool = False
+    asking: asyncio.Task[pb.PermitResponse] | None = None
+    awaited: Counter[int] = field(default_factory=Counter)
+    has_unsent_waits: bool = False
+
+    @property
+    def queue(self) -> tuple[str, str, str]:
+        return self.owner.ref.namespace, self.limit.name, self.key
+
+
+class Permits:
+    """The permits of a plain run, which waits in place. `workflows/permits.py` adds what a workflow needs."""
+
+    def __init__(self, run: Run) -> None:
+        self._run, self._writer = run, cast("AgentLog", run.replay.log).writer
+        self._calls, self.ref = self._writer.calls, self._writer.ref
+        self._lines: dict[object, OrderedDict[Call, asyncio.Event]] = {}
+        self._attempts = KeyedLocks()
+        self._sending: dict[object, asyncio.Task[None]] = {}
+        """The last request that was begun in the background, for each queue."""
+
+    @asynccontextmanager
+    async def attempt(self, call: Call, limit: Limit, key: str, units: int) -> AsyncGenerator[None]:
+        """Hold a permit for an attempt at a step. The commit that ends the step also releases the permit."""
+        permit = Permit(self, limit, key, units, call.name)
+        async with self._attempts.hold(call.name):  # Parallel calls of a step with `once_per` share their name.
+            try:
+                await self.take(permit, call)
+                AROUND.set((*permit.around, permit))
+                before = call.attempts
+                yield
+                if call.attempts > before:  # Otherwise the step had ended before.
+                    permit.number = 0
+            finally:
+                AROUND.set(permit.around)
+                self.release(permit)
+
+    async def take_for_blocks(self, call: Call) -> None:
+        """Before a new call, take the permits of the blocks that the replay has entered without them."""
+        for permit in AROUND.get():
+            if permit.owner is self:
+                await self.take(permit, call)
+
+    async def find_kept(self, permit: Permit) -> None:
+        """Let a block have the permit that an earlier execution has left it. A plain run has none."""
+
+    async def take(self, permit: Permit, call: Call) -> None:
+        """Wait until a permit is held."""
+        if permit.is_held or permit.is_over:
+            return
+        around = [each.number for each in permit.around if each.is_held and each.queue == permit.queue]
+        if len(around) >= (permit.limit.concurrency or LIMIT_CONCURRENCY):  # It might never be the first in line.
+            raise circle_at(permit.limit.name)
+        async with self._first_in_line(permit, call):
+            try:
+                while not (permit.is_held or permit.is_over):
+                    await self._try_to_take(permit, call, around)
+            except BaseException:
+                self._give_up(permit)
+                raise
+
+    def release(self, permit: Permit) -> None:
+        """End the attempt or the block of a permit."""
+        permit.is_over = True
+        self._give_up(permit)
+
+    @contextmanager
+    def awaiting(self, runs: Sequence[int]) -> Iterator[None]:
+        """Tell the node that the code waits for these runs under its permits."""
+        held = [each for each in AROUND.get() if each.owner is self and each.is_held and each.limit.concurrency]
+        for permit in held:
+            permit.awaited.update(runs)
+            self._send_waits(permit)
+        has_ended = False
+        try:
+            yield
+            has_ended = len(runs) == 1  # A run that has ended is in no circle, which saves a commit for each child.
+        finally:
+            for permit in held:
+                permit.awaited.subtract(runs)
+                if not has_ended:
+                    self._send_waits(permit)
+
+    @asynccontextmanager
+    async def _first_in_line(self, permit: Permit, call: Call) -> AsyncGenerator[None]:
+        line = self._lines.setdefault(permit.queue, OrderedDict())
+        line[call] = asyncio.Event()
+        try:
+            if len(line) > 1:
+                await self._wait(permit, call, line[call].wait, None)
+            yield
+        finally:
+            del line[call]
+            if line:
+                next(iter(line.values())).set()
+            else:
+                del self._lines[permit.queue]
+
+    async def _try_to_take(self, permit: Permit, call: Call, around: Sequence[int]) -> None:
+        if earlier := self._sending.get(permit.queue):  # It may give up the place that this request would take over.
+            await asyncio.wait([earlier])
+        self._run.check_running()
+        sent_s = self._calls.runtime.clock()
+        permit.asking = asyncio.create_task(self._ask(permit, around))
+        answer = await shield(permit.asking)
+        permit.asking, permit.number = None, answer.number
+        if answer.state == pb.PERMIT_STATE_WAITING:
+            await self._wait(permit, call, partial(self._watch, answer), answer)
+        elif answer.state == pb.PERMIT_STATE_HELD:
+            permit.is_held = True
+            if permit.limit.rate and self._calls.runtime.clock() - sent_s > RATE_GRANT_MS / 1000:
+                self._give_up(permit)
+
+    async def _ask(self, permit: Permit, around: Sequence[int]) -> pb.PermitResponse:
+        limit, writer, was_sent = permit.limit, self._writer, False
+        rate = None if self._run.replay.skips_pauses else limit.rate
+        request = pb.AskPermitRequest(
+            agent=self.ref,
+            epoch=writer.fence.epoch,
+            call=permit.name,
+            limit=limit.name,
+            key=permit.key,
+            concurrency=limit.concurrency or 0,
+            interval_ns=math.ceil(limit.per_s * 1e9 / rate) if rate else 0,
+            units=permit.units,
+            outlasts_lease=permit.outlasts_lease,
+            around=around,
+            idempotency_key=self._calls.runtime.new_key(),
+        )
+
+        def method(node: Endpoint) -> Any:
+            nonlocal was_sent
+            request.is_repeated, was_sent = was_sent, True
+            return node.permits.AskPermit
+
+        last_seq = writer.likely_seq()
+        with _refused_by_older_nodes():
+            answer = await writer.fence.send(request, partial(self._write, method, request))
+        if last_seq is not None:  # A step that stores its arguments would otherwise need another commit.
+            writer.saw_end_of_log(last_seq)
+        return answer
+
+    async def _watch(self, place: pb.PermitResponse) -> None:
+        request = pb.WatchPermitRequest(agent=self.ref, number=place.number)
+        stream = follow(self._calls, lambda node: node.permits.WatchPermit, request, pb.PermitResponse)
+        async with aclosing(stream):
+            while (news := await anext(stream)).state == pb.PERMIT_STATE_WAITING:
+                if news.is_behind_block and not place.is_behind_block:
+                    return
+
+    async def _wait(self, _permit: Permit, _call: Call, look: Look, _place: pb.PermitResponse | None, /) -> None:
+        """Wait at a place in the node's queue, or without one behind the run's other calls."""
+        await look()
+
+    def _give_up(self, permit: Permit) -> None:
+        asking, request = permit.asking, pb.ReleasePermitRequest(number=permit.number)
+        permit.asking, permit.number, permit.is_held = None, 0, False
+
+        async def release() -> None:
+            if asking:
+                with suppress(TallystickError):
+                    request.number = (await asking).number
+            await self._deliver(lambda node: node.permits.ReleasePermit, request)
+
+        if asking or request.number:
+            self._in_background(permit, release)
+
+    def _send_waits(self, permit: Permit) -> None:
+        async def send() -> None:
+            permit.has_unsent_waits, permit.awaited = False, +permit.awaited
+            request = pb.SetAwaitedRunsRequest(number=permit.number, runs=islice(permit.awaited, _AWAITED_RUNS))
+            await self._deliver(lambda node: node.permits.SetAwaitedRuns, request)
+
+        if not permit.has_unsent_waits:
+            permit.has_unsent_waits = True
+            self._in_background(permit, send)
+
+    def _in_background(self, permit: Permit, send: Look) -> None:
+        with outside_runs():
+            task = asyncio.create_task(self._send_after(self._sending.get(permit.queue), send))
+        self._sending[permit.queue] = task
+        task.add_done_callback(lambda _: self._sending.get(permit.queue) is task and self._sending.pop(permit.queue))
+
+    async def _send_after(self, earlier: asyncio.Task[None] | None, send: Look) -> None:
+        if earlier:
+            await asyncio.wait([earlier])
+        await send()
+
+    async def _deliver(
+        self, method: Callable[[Endpoint], Any], request: pb.ReleasePermitRequest | pb.SetAwaitedRunsRequest
+    ) -> None:
+        """Send a request for as long as this execution lasts. After that, the node or a replay cleans up."""
+        request.agent.CopyFrom(self.ref)
+        while request.number and self._writer.fence.is_held and not (self._run.has_ended or self._calls.closed):
+            try:
+                with suppress(Refused):
+                    request.epoch = self._writer.fence.epoch
+                    await self._calls.background.complete(self._write(method, request))
+                break
+            except (Unavailable, Undecided):
+                await asyncio.sleep(0 if self._calls.closed else _SEND_AGAIN_S)
+
+    async def _write(self, method: Callable[[Endpoint], Any], request: Any) -> pb.PermitResponse:
+        answer: pb.PermitResponse = await self._calls.write(method, request, key="", timeout_s=None)
+        return answer
+
+
+def permits_of(run: Run) -> Permits | None:
+    """Return the permits of a run, or None if it is a test without a store."""
+    if run.replay.permits is None and isinstance(run.replay.log, AgentLog):
+        run.replay.permits = cast("Any", run.execution).new_permits() if run.execution else Permits(run)
+    return run.replay.permits
+
+
+async def listed(calls: ClientCalls, request: pb.ListPermitsRequest) -> AsyncGenerator[pb.ListedPermit, None]:
+    """Yield holders and waiters in the order of their requests."""
+    while True:
+        with _refused_by_older_nodes():
+            page = await calls.read(
+                lambda node: node.permits.ListPermits, request, consistency=Consistency.LINEARIZABLE, timeout_s=None
+            )
+        for permit in page.permits:
+            request.after = permit.number
+            yield permit
+        if not page.more:
+            return
+
+
+@contextmanager
+def _refused_by_older_nodes() -> Iterator[None]:
+    """The code gets this error. As an outage, it would have the run recovered until it fails without a hint."""
+    try:
+        with needs_upgraded_nodes("a limit"):
+            yield
+    except Unavailable as error:
+        if needs_upgrade(error):
+            mark_ordinary(error)
+            mark_final(error)
+        raise

@@ -1,0 +1,100 @@
+"""What a workflow adds to its permits: it can be suspended and cancelled while it waits, and its blocks keep them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from typing import Final
+
+from tallystick._model.json import check_text
+from tallystick._model.limit import Limit, PermitInfo
+from tallystick._model.step_names import readable_name
+from tallystick.runs.limit_block import BLOCK
+from tallystick.runs.permits import Look, Permit, Permits, listed
+from tallystick.runs.replay import Call
+from tallystick.runs.scope import Scope
+from tallystick.v1 import permit_pb2 as pb
+from tallystick.workflows.cancellation import Cancellation
+from tallystick.workflows.store import WorkflowStore
+from tallystick.workflows.suspension import Suspension, Wait
+from tallystick.workflows.values import Suspended, to_time
+from tallystick.workflows.waits import Waits
+
+_PATIENCE_PER_CALL_S: Final = 0.005
+"""A run waits on its worker this long for each call that it would have to replay, so a long loop stays linear."""
+
+
+class WorkflowPermits(Permits):
+    """The permits of one execution of a workflow. `scope` is that of its own code."""
+
+    def __init__(
+        self, scope: Scope, waits: Waits, suspension: Suspension, cancellation: Cancellation, *, has_run_before: bool
+    ) -> None:
+        super().__init__(scope.run)
+        self._scope, self._waits, self._suspension, self._cancellation = scope, waits, suspension, cancellation
+        self._kept: dict[str, int] | None = None if has_run_before else {}
+        self._loading = asyncio.Lock()
+        self._steps, self._blocks = set[Wait](), set[Wait]()
+        self._wakeable: set[Wait] = set()
+        """The waits for which the node would wake the run in time."""
+        suspension.patience_at_limits = self._patience_s
+
+    async def find_kept(self, permit: Permit) -> None:
+        if self._kept is None:
+            with self._suspension.calling(self._scope), self._scope.order.looking():  # Later results wait.
+                async with self._loading:
+                    self._kept = await self._load_kept()
+        if number := self._kept.pop(permit.name, 0):
+            permit.number, permit.is_held = number, True
+
+    async def _load_kept(self) -> dict[str, int]:
+        if self._kept is not None:
+            return self._kept
+        rows = listed(self._calls, pb.ListPermitsRequest(namespace=self.ref.namespace, agent=self.ref.agent))
+        return {each.call: each.number async for each in rows if each.state == pb.PERMIT_STATE_HELD}
+
+    async def _wait(self, permit: Permit, call: Call, look: Look, place: pb.PermitResponse | None, /) -> None:
+        scope, alike = call.caller.scope, self._blocks if permit.outlasts_lease else self._steps
+        wait = Wait(call.name, None, bool(scope.inside), is_behind_block=bool(place and place.is_behind_block))
+        alike.add(wait)
+        if place and not place.should_stay:
+            self._wakeable.add(wait)
+        try:
+            self._cancellation.rests(call)
+            await self._waits.waiting(wait, look)
+        finally:
+            alike.remove(wait)
+            self._wakeable.discard(wait)
+        await self._suspension.before_making(scope)
+        if call.caller.is_thread:
+            await self._cancellation.admit(call)
+
+    def _patience_s(self, usual_s: float) -> float | None:
+        """Return how long the run keeps its worker while it only waits, or None if it is not to be suspended."""
+        count = len(self._steps) + len(self._blocks)
+        has_other_waits = len(self._suspension.waits) > count
+        if len(self._wakeable) < len(self._lines):
+            return None
+        if self._run.replay.skips_pauses or (has_other_waits and len(self._steps) <= 1) or not count:
+            return usual_s
+        return None if count > 1 else _PATIENCE_PER_CALL_S * (len(self._scope.asked) - 1)
+
+    async def _send_after(self, earlier: asyncio.Task[None] | None, send: Look) -> None:
+        with suppress(Suspended), self._suspension.calling(self._scope):  # The run is not suspended before it is sent.
+            await super()._send_after(earlier, send)
+
+
+async def list_permits(store: WorkflowStore, limit: Limit | str, prefix: str) -> AsyncGenerator[PermitInfo, None]:
+    """Yield holders and waiters. See `Client.permits`."""
+    name = limit.name if isinstance(limit, Limit) else limit
+    check_text(limit=name, prefix=prefix)
+    request = pb.ListPermitsRequest(namespace=store.namespace, prefix=prefix, limit=name)
+    async with aclosing(listed(store.calls, request)) as rows:
+        async for row in rows:
+            is_held, since = row.state == pb.PERMIT_STATE_HELD, to_time(row.since_unix_ms)
+            yield PermitInfo(row.limit, row.key, is_held, row.agent, row.run, _step_of(row.call), since)
+
+
+def _step_of(call: str) -> str:
+    return "" if call.endswith(BLOCK) else readable_name(call)

@@ -1,0 +1,168 @@
+"""Permits and the times of their queues in SQLite. These tables are part of format 6."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from tallystick_node.core.limits import PERMIT_CLOCK_AHEAD_MS
+from tallystick_node.core.types import Target
+from tallystick_node.core.workflows.permit_records import Permit, PermitState, QueueTimes
+from tallystick_node.storage.pages import AFTER_ANY_NAME
+from tallystick_node.storage.sqlite import SqliteConnection, Value
+
+PERMIT_TABLES: Final = (
+    """CREATE TABLE permits (
+        number INTEGER PRIMARY KEY, queue BLOB NOT NULL, state INTEGER NOT NULL,
+        namespace TEXT NOT NULL, agent TEXT NOT NULL, branch TEXT NOT NULL, call TEXT NOT NULL,
+        name TEXT NOT NULL, key TEXT NOT NULL, run INTEGER NOT NULL, workflow TEXT NOT NULL, epoch INTEGER NOT NULL,
+        concurrency INTEGER NOT NULL, interval_ns INTEGER NOT NULL, units INTEGER NOT NULL,
+        outlasts_lease INTEGER NOT NULL, since_unix_ms INTEGER NOT NULL, around TEXT NOT NULL, awaited TEXT NOT NULL,
+        sum INTEGER NOT NULL) STRICT""",
+    "CREATE INDEX permits_in_queue ON permits (queue, state)",
+    "CREATE INDEX permits_by_call ON permits (namespace, agent, branch, call)",
+    "CREATE INDEX permits_wanted ON permits (namespace, agent, branch, queue) WHERE state > 1",
+    """CREATE TABLE permit_times (
+        queue BLOB PRIMARY KEY, granted_unix_us INTEGER NOT NULL, units INTEGER NOT NULL,
+        kept_until_unix_ms INTEGER NOT NULL, served_unix_ms INTEGER NOT NULL, due_unix_ms INTEGER NOT NULL,
+        sum INTEGER NOT NULL) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX permit_times_due ON permit_times (due_unix_ms)",
+    "CREATE INDEX permit_times_served ON permit_times (served_unix_ms)",
+)
+
+_AGENT: Final = "namespace = ? AND agent = ? AND branch = ?"
+
+
+def subject_of(namespace: str, number: int) -> Target:
+    """Return the name under which the changes of a permit are announced. No agent can have it."""
+    return Target(namespace, f"#{number}")
+
+
+class SqlPermitTables:
+    """SQLite implementation of `PermitTables`. It knows which agents have rows, so the others cost no query.
+
+    Args:
+        select, put, delete, note: those of the tables of workflows, which check, hash and announce rows.
+    """
+
+    def __init__(
+        self,
+        sql: SqliteConnection,
+        select: Callable[..., list[list[Any]]],
+        put: Callable[[str, Sequence[Value]], None],
+        delete: Callable[..., None],
+        note: Callable[[Target], None],
+    ) -> None:
+        self._sql, self._select, self._put, self._delete, self._note = sql, select, put, delete, note
+        self.reset(exist=False)
+
+    def reset(self, *, exist: bool) -> None:
+        """Load what is kept in memory from the database."""
+        query = "SELECT number, awaited != '', namespace, agent, branch FROM permits"
+        rows = self._sql.rows(query) if exist else []
+        self._of_agents = Counter(Target(*row[2:]) for row in rows)
+        self.count = len(rows)
+        self.awaiting: set[int] = {row[0] for row in rows if row[1]}
+        self.timed_queues = self._number("SELECT count(*) FROM permit_times") if exist else 0
+        self.changed = set[bytes]()
+
+    def count_of(self, target: Target) -> int:
+        return self._of_agents.get(target, 0)
+
+    def numbered(self, number: int) -> Permit | None:
+        return next(iter(self._permits("WHERE number = ?", number)), None)
+
+    def of_agent(self, target: Target) -> Sequence[Permit]:
+        return self._of(target, "permits_by_call", "ORDER BY number")
+
+    def of_call(self, target: Target, call: str) -> Sequence[Permit]:
+        return self._of(target, "permits_by_call", "AND call = ? ORDER BY number", call)
+
+    def place_of(self, target: Target, queue: bytes) -> Permit | None:
+        return next(iter(self._of(target, "permits_wanted", "AND state > 1 AND queue = ?", queue)), None)
+
+    def awaited_limit(self, target: Target) -> str:
+        """Return the name of a limit at which an agent waits, or ""."""
+        return "".join(each.limit for each in self._of(target, "permits_wanted", "AND state > 1 LIMIT 1"))
+
+    def in_state(self, queue: bytes, state: PermitState, limit: int) -> Sequence[Permit]:
+        return self._permits("WHERE queue = ? AND state = ? ORDER BY number LIMIT ?", queue, int(state), limit)
+
+    def count_given(self, queue: bytes) -> int:
+        return self._number("SELECT count(*) FROM permits WHERE queue = ? AND state < 3", queue)
+
+    def count_waiters(self) -> int:
+        return self.count and self._number("SELECT count(*) FROM permits WHERE state > 1")
+
+    def has_other_waiter(self, queue: bytes, workflow: str) -> bool:
+        return bool(self._permits("WHERE queue = ? AND state = 3 AND workflow != ? LIMIT 1", queue, workflow))
+
+    def has_lasting_holder(self, queue: bytes) -> bool:
+        """Return whether a permit is held that stays while its run is suspended."""
+        return bool(self._permits("WHERE queue = ? AND state = 1 AND outlasts_lease LIMIT 1", queue))
+
+    def listed(self, namespace: str, prefix: str, agent: str, name: str, after: int, limit: int) -> Sequence[Permit]:
+        """Return the rows after a number, of one agent or else of those with a prefix, and of one limit or all."""
+        index = "INDEXED BY permits_by_call" if agent else "NOT INDEXED"
+        which = "namespace = ? AND agent BETWEEN ? AND ? AND ? IN ('', name) AND number > ? ORDER BY number LIMIT ?"
+        agents = agent or prefix, agent or prefix + AFTER_ANY_NAME
+        return self._permits(f"{index} WHERE {which}", namespace, *agents, name, after, limit)
+
+    def save(self, permit: Permit) -> None:
+        is_new = not self._number("SELECT count(*) FROM permits WHERE number = ?", permit.number)
+        lists = [" ".join(map(str, each)) for each in permit[-2:]]
+        self._put("permits", (*permit[:2], int(permit.state), *permit[3:-2], *lists))
+        self._record(permit, is_new)
+        if permit.awaited:
+            self.awaiting.add(permit.number)
+
+    def remove(self, permit: Permit) -> None:
+        self._delete("permits", "number = ?", permit.number)
+        self._record(permit, -1)
+
+    def times(self, queue: bytes) -> QueueTimes | None:
+        return next(iter(self._times("WHERE queue = ?", queue)), None)
+
+    def save_times(self, times: QueueTimes) -> None:
+        existed = self.times(times.queue) is not None
+        if times.due_unix_ms:
+            self._put("permit_times", times)
+        elif existed:
+            self._delete("permit_times", "queue = ?", times.queue)
+        self.timed_queues += bool(times.due_unix_ms) - existed
+
+    def due_queues(self, now_unix_ms: int, limit: int) -> Sequence[bytes]:
+        ahead = "WHERE served_unix_ms > ? ORDER BY served_unix_ms, queue LIMIT ?"
+        found = self._times("WHERE due_unix_ms <= ? ORDER BY due_unix_ms, queue LIMIT ?", now_unix_ms, limit)
+        return [each.queue for each in found + self._times(ahead, now_unix_ms + PERMIT_CLOCK_AHEAD_MS, limit)]
+
+    def next_due_unix_ms(self) -> int:
+        """Return when a queue has to be served next, or 0."""
+        return self.timed_queues and self._number("SELECT min(due_unix_ms) FROM permit_times")
+
+    def _record(self, permit: Permit, added: int) -> None:
+        self.count += added
+        self._of_agents[permit.target] += added
+        if not self._of_agents[permit.target]:
+            del self._of_agents[permit.target]
+        self.awaiting.discard(permit.number)
+        self.changed.add(permit.queue)
+        self._note(subject_of(permit.namespace, permit.number))
+
+    def _of(self, target: Target, index: str, which: str, *values: Value) -> list[Permit]:
+        if target not in self._of_agents:
+            return []
+        return self._permits(f"INDEXED BY {index} WHERE {_AGENT} {which}", *target, *values)
+
+    def _permits(self, which: str, *values: Value) -> list[Permit]:
+        return [
+            Permit._make([*row[:2], PermitState(row[2]), *row[3:-2], *(tuple(map(int, n.split())) for n in row[-2:])])
+            for row in (self._select("permits", which, *values) if self.count else ())
+        ]
+
+    def _times(self, which: str, *values: Value) -> list[QueueTimes]:
+        return [QueueTimes(*row) for row in self._select("permit_times", which, *values)] if self.timed_queues else []
+
+    def _number(self, query: str, *values: Value) -> int:
+        return int(self._sql.rows(query, values)[0][0])

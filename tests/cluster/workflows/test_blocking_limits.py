@@ -1,0 +1,72 @@
+"""Limits in the blocking client on a folder, and in the test kit."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+import tallystick
+import tallystick.sync
+import tallystick.testing
+from tests.wait import WITHIN_S, until_sync
+
+pytestmark = pytest.mark.slow
+
+MUTEX = tallystick.Limit("mutex", concurrency=1)
+DAILY = tallystick.Limit("daily", rate=1, per_s=86400)
+_lock = threading.Lock()
+
+
+@tallystick.step(limit=MUTEX, attempts=1)
+def exclusive(number):
+    assert _lock.acquire(blocking=False)
+    tallystick.current_run().agent.get_state()
+    _lock.release()
+    return number
+
+
+@tallystick.workflow
+def pooling(agent, count):
+    with agent.executor(3) as pool:
+        return list(pool.map(exclusive, range(count)))
+
+
+@tallystick.workflow
+def guarding(agent):
+    with agent.limit(MUTEX):
+        agent.receive()
+        with pytest.raises(tallystick.Conflict, match="wait forever"):
+            exclusive(0)
+    return exclusive(1)
+
+
+def test_threads_wait_for_permits_and_can_be_cancelled(tmp_path):
+    with tallystick.sync.connect(tmp_path / "store", timeout_s=60) as client, client.worker(pooling, guarding):
+        runs = [client.agent("holder").start(guarding)]
+        until_sync(lambda: list(client.permits()))
+        runs += [client.agent(f"a{number}").start(pooling, count) for number, count in enumerate([1, 4, 1, 2])]
+        until_sync(lambda: len(list(client.permits(MUTEX))) == 5 and runs[1].status() == "waiting")
+        for run in runs[3:]:
+            run.cancel()
+        until_sync(lambda: all(run.status() == "cancelled" for run in runs[3:]))
+        client.agent("holder").send("leave")
+        assert [run.result(timeout_s=WITHIN_S) for run in runs[:3]] == [1, [0], [0, 1, 2, 3]]
+        assert client.agent("plain").run(pooling.function, 3) == [0, 1, 2]
+        assert list(client.permits()) == []
+
+
+@tallystick.step(limit=DAILY)
+def rare(number):
+    return number
+
+
+@tallystick.workflow
+def twice(agent):
+    with agent.limit(MUTEX):
+        return [rare(1), rare(2)]
+
+
+@pytest.mark.parametrize("function", [twice, twice.function], ids=["workflow", "plain"])
+def test_the_test_kit_waits_for_no_rate(function):
+    assert tallystick.testing.run(function) == [1, 2]

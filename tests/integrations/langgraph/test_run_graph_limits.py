@@ -1,0 +1,68 @@
+"""The option `limit` for the calls of a graph."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from langchain_core.language_models import FakeListChatModel
+from langchain_core.tools import tool
+from langgraph.graph import START, MessagesState, StateGraph
+
+import tallystick
+from tallystick.integrations.langgraph import run_graph
+from tests.wait import WITHIN_S, until
+
+pytestmark = pytest.mark.slow
+
+ONE = tallystick.Limit("one", concurrency=1)
+MODEL = FakeListChatModel(responses=["hello"])
+
+
+@tool
+async def look_up() -> str:
+    """Return a greeting."""
+    return "hello"
+
+
+async def awaits(_state):
+    return {"messages": await asyncio.gather(MODEL.ainvoke("one"), MODEL.ainvoke("two"))}
+
+
+async def uses_tool(_state):
+    return {"messages": [await look_up.ainvoke({}) for _ in range(2)]}
+
+
+def on_thread(_state):
+    return {"messages": [MODEL.invoke("one"), MODEL.invoke("two")]}
+
+
+async def blocks_loop(state):
+    return on_thread(state)
+
+
+@tallystick.workflow
+async def limited_turn(agent, node):
+    graph = StateGraph(MessagesState).add_node(node, globals()[node]).add_edge(START, node).compile()
+    state = await run_graph(agent, graph, {"messages": []}, model_calls={"limit": ONE}, tool_calls={"limit": ONE})
+    return [each.text for each in state["messages"]]
+
+
+async def test_the_calls_of_a_graph_wait_for_permits(tmp_path):
+    async def all_wait():
+        return [each.is_held async for each in client.permits()] == [True, False, False, False]
+
+    async def hold(agent):
+        async with agent.limit(ONE):
+            is_held.set()
+            await until(all_wait)
+
+    is_held = asyncio.Event()
+    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client, client.worker(limited_turn):
+        holder = asyncio.create_task(client.agent("holder").run(hold))
+        await is_held.wait()
+        runs = [await client.agent(node).start(limited_turn, node) for node in ("awaits", "uses_tool", "on_thread")]
+        await holder
+        assert [await run.result(timeout_s=WITHIN_S) for run in runs] == [["hello", "hello"]] * 3
+        with pytest.raises(tallystick.Invalid, match="couldn't wait for its limit"):
+            await client.agent("blocking").run(limited_turn, "blocks_loop")
