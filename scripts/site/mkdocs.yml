@@ -54,6 +54,7 @@ nav:
       - how-to/timers.md
       - how-to/deploy-new-code.md
       - how-to/models.md
+      - how-to/limits.md
       - how-to/debug.md
       - how-to/folder-to-cluster.md
       - how-to/test-partitions.md
