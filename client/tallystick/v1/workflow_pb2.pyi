@@ -973,6 +973,7 @@ class SetScheduleRequest(_message.Message):
     TIMEZONE_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    TRACE_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     BUDGET_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -984,6 +985,8 @@ class SetScheduleRequest(_message.Message):
     actor: _builtins.str
     key: _builtins.str
     """identifies a retry, so that a delayed attempt undoes no later change; it may be empty"""
+    trace: _builtins.bytes
+    """JSON; its runs get it as the key `trace` of their arguments, once all nodes know it"""
     for_run: _builtins.str
     """the token of the run that writes this; refused as StaleOwner if that run is gone"""
     budget: _builtins.bytes
@@ -1001,12 +1004,13 @@ class SetScheduleRequest(_message.Message):
         timezone: _builtins.str = ...,
         actor: _builtins.str = ...,
         key: _builtins.str = ...,
+        trace: _builtins.bytes = ...,
         for_run: _builtins.str = ...,
         budget: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "budget", b"budget", "cron", b"cron", "for_run", b"for_run", "key", b"key", "name", b"name", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "budget", b"budget", "cron", b"cron", "for_run", b"for_run", "key", b"key", "name", b"name", "timezone", b"timezone", "trace", b"trace", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -378,6 +378,8 @@ async def schedule(
             await store.check_run_options()
             request.budget = budget
         request.key = store.calls.runtime.new_key()
+        if trace := store.calls.trace_of_start():
+            request.trace = store.values.text(trace)
         return (await store.write(lambda stub: stub.SetSchedule, request)).schedule.SerializeToString()
 
     stored = await recorded("agent.schedule", [ref.agent, name, workflow, arguments.identity, cron, timezone], write)

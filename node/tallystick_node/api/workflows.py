@@ -242,7 +242,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             _target(request.agent),
             request.name,
             request.workflow,
-            request.arguments,
+            schedules.with_trace(request.arguments, request.trace if self._is_upgraded else b""),
             cron,
             timezone,
             next_time_unix_ms(cron, timezone, now),
@@ -529,7 +529,12 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         commands = [
             (
                 schedules.FireSchedule(
-                    now, Target(each.namespace, each.agent), each.name, each.due_unix_ms, _next(each, now)
+                    now,
+                    Target(each.namespace, each.agent),
+                    each.name,
+                    each.due_unix_ms,
+                    _next(each, now),
+                    self._is_upgraded,
                 ),
                 "",
             )

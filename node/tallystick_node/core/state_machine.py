@@ -221,7 +221,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
             budget=Since.BUDGETS,
         ),
         _command(schedules.DeleteSchedule, schedules.delete, Since.WORKFLOWS),
-        _command(schedules.FireSchedule, schedules.fire, Since.WORKFLOWS),
+        _command(schedules.FireSchedule, schedules.fire, Since.WORKFLOWS, has_trace=Since.RUN_LIFECYCLE),
         _command(permits.AskPermit, permits.ask, Since.PERMITS),
         _command(permits.ReleasePermit, permits.release, Since.PERMITS),
         _command(permits.SetAwaitedRuns, permits.set_awaited, Since.PERMITS),

@@ -139,6 +139,19 @@ async def test_a_successor_and_a_late_execution_begin_a_linked_trace(cluster, cl
     assert origins == [span.context.span_id for span in chain[:-1]]
 
 
+@simulated()
+async def test_a_scheduled_run_links_to_its_schedule_and_keeps_its_identity(cluster, client):
+    async with cluster.connect(tracing=True) as traced, traced.worker(ends_badly):
+        with sdk.span("request") as request:
+            await traced.agent("a").schedule("often", ends_badly, hangs=False, cron="* * * * *")
+        await asyncio.sleep(61)
+    span = spans("run")[0]
+    assert span.parent is None and span.links[0].context.span_id == request.context.span_id
+    with pytest.raises(KeyError):
+        await client.agent("a").run(ends_badly, hangs=False)
+    assert {run.schedule async for run in client.runs()} == {"often"}  # The equal call has retried that run.
+
+
 async def plain_turn(agent):
     await ask()
 

@@ -38,7 +38,8 @@ VERSIONS = {
     **dict.fromkeys(["RetryRun", "ResumeRuns"], (7, 7)),
     **dict.fromkeys(["PassOnChanges", "TakeMessage"], (7, 7)),
     **dict.fromkeys(["AskPermit", "ReleasePermit", "SetAwaitedRuns", "ServeWaiters"], (8, 8)),
-    **dict.fromkeys(["DeleteSchedule", "FireSchedule"], (7, 7)),
+    "DeleteSchedule": (7, 7),
+    "FireSchedule": (7, 8),
 }
 """The versions that read a command without its optional fields, and with all of them. Others need 1."""
 

@@ -193,7 +193,7 @@ SAMPLES = [
         7, AGENT, "daily", "w", b"[1]", "0 9 * * *", "Europe/Berlin", 2, "me", "key", "token", budget=b'{"d":1}'
     ),
     schedules.DeleteSchedule(7, AGENT, "daily", "key"),
-    schedules.FireSchedule(7, AGENT, "daily", 2, 3),
+    schedules.FireSchedule(7, AGENT, "daily", 2, 3, has_trace=True),
 ]
 """One command of each kind, with every field set."""
 

@@ -2670,9 +2670,11 @@ class FireSchedule(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
     NEXT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    HAS_TRACE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     due_unix_ms: _builtins.int
     next_unix_ms: _builtins.int
+    has_trace: _builtins.bool
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2682,10 +2684,11 @@ class FireSchedule(_message.Message):
         name: _builtins.str = ...,
         due_unix_ms: _builtins.int = ...,
         next_unix_ms: _builtins.int = ...,
+        has_trace: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_unix_ms", b"due_unix_ms", "name", b"name", "next_unix_ms", b"next_unix_ms", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_unix_ms", b"due_unix_ms", "has_trace", b"has_trace", "name", b"name", "next_unix_ms", b"next_unix_ms", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,8 +8,8 @@ attempt undoes no later change, and does not create a deleted or erased agent ag
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick.errors import QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, limits
@@ -20,6 +20,9 @@ from tallystick_node.core.workflows.records import Budget, Schedule, check_agent
 
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Event, Tables
+
+_TRACE: Final = b'\n,"trace":'
+"""Precedes the trace at the end of a schedule's arguments. No string in JSON has a line break."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,13 +70,18 @@ class DeleteSchedule:
 
 @dataclass(frozen=True, slots=True)
 class FireSchedule:
-    """Start the run of a schedule and move it to `next_unix_ms`, unless it is no longer due at `due_unix_ms`."""
+    """Start the run of a schedule and move it to `next_unix_ms`, unless it is no longer due at `due_unix_ms`.
+
+    Attributes:
+        has_trace: the arguments may end with a trace, which is no part of the run's identity.
+    """
 
     time_unix_ms: int
     target: Target
     name: str
     due_unix_ms: int
     next_unix_ms: int
+    has_trace: bool = False
 
     def check(self) -> None:
         """Only a node makes this command."""
@@ -139,6 +147,13 @@ def delete(tables: Tables, command: DeleteSchedule) -> Applied:
     return Applied(ScheduleResult(schedule))
 
 
+def with_trace(arguments: bytes, trace: bytes) -> bytes:
+    """Add the trace in which a schedule was set to its arguments, unless those are so large that a payload has them."""
+    if trace and arguments.startswith(b'{"args":') and arguments.endswith(b"}"):
+        return arguments[:-1] + _TRACE + trace + b"}"
+    return arguments
+
+
 def fire(tables: Tables, command: FireSchedule) -> Applied:
     rows, now = tables.workflows, command.time_unix_ms
     schedule = rows.schedule(command.target, command.name)
@@ -154,6 +169,8 @@ def fire(tables: Tables, command: FireSchedule) -> Applied:
         starting = runs.StartRun(
             now, command.target, run_id, schedule.workflow, schedule.arguments, actor=schedule.actor, budget=budget
         )
+        if command.has_trace and (untraced := schedule.arguments.rpartition(_TRACE)[0]):
+            starting = replace(starting, fingerprint=runs.fingerprint_of(schedule.workflow, untraced + b"}"))
         with suppress(Refused):  # With a full queue this time is skipped, as it is while the last run lasts.
             events = runs.start(tables, starting, schedule=schedule.name).events
             schedule = schedule._replace(last_run=runs.find_run(tables, command.target, run_id).number)
