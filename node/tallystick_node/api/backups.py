@@ -6,8 +6,9 @@ A client that reads nothing for `stall_s` loses its backup, because the temporar
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, aclosing, contextmanager
+from functools import cache
 from typing import Protocol
 
 import grpc
@@ -35,14 +36,15 @@ class BackupServicer(calls.Servicer, backup_pb2_grpc.BackupServiceServicer):
     """Implements `tallystick.v1.BackupService`.
 
     Args:
+        source: called once, for the first backup.
         at_once: maximum number of backups at a time.
         stall_s: maximum time that a client may take to read a part.
     """
 
     add_to = backup_pb2_grpc.add_BackupServiceServicer_to_server
 
-    def __init__(self, source: BackupSource, *, at_once: int, stall_s: float) -> None:
-        self._source = source
+    def __init__(self, source: Callable[[], BackupSource], *, at_once: int, stall_s: float) -> None:
+        self._source = cache(source)
         self._at_once = at_once
         self._stall_s = stall_s
         self._in_flight = 0
@@ -61,9 +63,9 @@ class BackupServicer(calls.Servicer, backup_pb2_grpc.BackupServiceServicer):
             await calls.abort(context, calls.bug())
 
     def _check_format(self, request: backup_pb2.BackupRequest) -> None:
-        if self._source.is_encrypted and not request.reads_encrypted:
+        if self._source().is_encrypted and not request.reads_encrypted:
             raise Invalid("this node makes encrypted backups, which the caller cannot read: upgrade `tallystick` there")
-        if request.encrypted_only and not self._source.is_encrypted:
+        if request.encrypted_only and not self._source().is_encrypted:
             raise Unavailable("this node is not encrypted, and its backup would be plain", reason=Reason.BEHIND)
 
     @contextmanager
@@ -77,7 +79,7 @@ class BackupServicer(calls.Servicer, backup_pb2_grpc.BackupServiceServicer):
             self._in_flight -= 1
 
     async def _send(self, context: Context, request: backup_pb2.BackupRequest) -> None:
-        opened = self._source.open(
+        opened = self._source().open(
             calls.MAX_TIMEOUT_S, with_documents=not request.without_documents, check=not request.without_check
         )
         async with opened as backup, aclosing(backup) as parts:

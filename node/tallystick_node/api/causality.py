@@ -17,7 +17,7 @@ from tallystick.v1 import causality_pb2, causality_pb2_grpc, common_pb2
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context, read_options
 from tallystick_node.api.headers import Headers
-from tallystick_node.contexts.services.cursor_changes import CursorChanges
+from tallystick_node.contexts.on_demand import ContextsOnDemand
 from tallystick_node.core import limits
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
 from tallystick_node.core.causality import ObservedLog
@@ -42,7 +42,7 @@ class CausalityServicer(calls.StoreServicer, causality_pb2_grpc.CausalityService
     add_to = causality_pb2_grpc.add_CausalityServiceServicer_to_server
 
     def __init__(
-        self, log: ReplicatedLog, reads: StateQueries, headers: Headers, feed: Feed, contexts: CursorChanges
+        self, log: ReplicatedLog, reads: StateQueries, headers: Headers, feed: Feed, contexts: ContextsOnDemand
     ) -> None:
         super().__init__(log, reads, headers)
         self._feed = feed
@@ -103,7 +103,7 @@ class CausalityServicer(calls.StoreServicer, causality_pb2_grpc.CausalityService
         waking = _ChangeNotifier(
             self._feed, namespace, agents, {each.name for each in observed.contexts}, self._headers
         )
-        with self._contexts.listen(namespace, observed.contexts, waking.wake):
+        with self._contexts.get().observed.listen(namespace, observed.contexts, waking.wake):
             async with waking:
                 first = True
                 while True:
@@ -133,7 +133,7 @@ class CausalityServicer(calls.StoreServicer, causality_pb2_grpc.CausalityService
     ) -> _Changes:
         may_lag = read_from.consistency is Consistency.LOCAL
         logs = self._log.read_or_stop(lambda: [self._changed_log(namespace, each, may_lag) for each in seen])
-        asked = [await self._contexts.changed(namespace, each, read_from.timeout_s) for each in contexts]
+        asked = [await self._contexts.get().observed.changed(namespace, each, read_from.timeout_s) for each in contexts]
         return _Changes([each for each in logs if each is not None], [each for each in asked if each is not None])
 
     def _changed_log(self, namespace: str, seen: ObservedLog, may_lag: bool) -> causality_pb2.ChangedLog | None:

@@ -12,12 +12,8 @@ from tallystick.v1 import context_pb2, context_pb2_grpc
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context, read_options
 from tallystick_node.api.headers import Headers
-from tallystick_node.contexts.services.documents import Caller, DocumentService
-from tallystick_node.contexts.services.epoch_compaction import EpochCompaction
-from tallystick_node.contexts.services.maintenance import ContextMaintenance
-from tallystick_node.contexts.services.registry import ContextRegistry
-from tallystick_node.contexts.services.run_edits import RunEdits
-from tallystick_node.contexts.services.verification import ReplicaVerification
+from tallystick_node.contexts.ids import Caller
+from tallystick_node.contexts.on_demand import ContextsOnDemand
 from tallystick_node.core.checks import check_name
 
 Request = TypeVar("Request", context_pb2.SyncRequest, context_pb2.PresenceRequest)
@@ -28,22 +24,8 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
 
     add_to = context_pb2_grpc.add_ContextServiceServicer_to_server
 
-    def __init__(
-        self,
-        registry: ContextRegistry,
-        documents: DocumentService,
-        verifying: ReplicaVerification,
-        compacting: EpochCompaction,
-        maintenance: ContextMaintenance,
-        run_edits: RunEdits,
-        headers: Headers,
-    ) -> None:
-        self._registry = registry
-        self._documents = documents
-        self._verifying = verifying
-        self._compacting = compacting
-        self._maintenance = maintenance
-        self._run_edits = run_edits
+    def __init__(self, contexts: ContextsOnDemand, headers: Headers) -> None:
+        self._contexts = contexts.get
         self._headers = headers
 
     # Records of contexts in the replicated log
@@ -52,7 +34,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     async def CreateContext(
         self, request: context_pb2.CreateContextRequest, context: Context
     ) -> context_pb2.CreateContextResponse:
-        record = await self._registry.create(
+        record = await self._contexts().registry.create(
             request.context.namespace,
             request.context.name,
             request.guid,
@@ -69,7 +51,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     ) -> context_pb2.ListContextsResponse:
         how = read_options(request.options, context)
         rights = partial(calls.permissions, context)
-        page = await self._registry.contexts(
+        page = await self._contexts().registry.contexts(
             request.namespace, request.prefix, request.after, request.limit, how, rights
         )
         listed = [messages.context_info(record) for record in page.items]
@@ -79,7 +61,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     async def DeleteContext(
         self, request: context_pb2.DeleteContextRequest, context: Context
     ) -> context_pb2.DeleteContextResponse:
-        deleted = await self._registry.delete(
+        deleted = await self._contexts().registry.delete(
             request.context.namespace,
             request.context.name,
             request.guid,
@@ -94,7 +76,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     async def AllocateWriters(
         self, request: context_pb2.AllocateWritersRequest, context: Context
     ) -> context_pb2.AllocateWritersResponse:
-        given = await self._registry.allocate_writers(
+        given = await self._contexts().registry.allocate_writers(
             request.namespace,
             request.count,
             actor=calls.actor(context, request.actor),
@@ -107,7 +89,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
         self, request: context_pb2.ListVersionsRequest, context: Context
     ) -> context_pb2.ListVersionsResponse:
         ref, how = request.context, read_options(request.options, context)
-        page = await self._registry.versions(ref.namespace, ref.name, request.after, request.limit, how)
+        page = await self._contexts().registry.versions(ref.namespace, ref.name, request.after, request.limit, how)
         listed = [messages.version_info(version) for version in page.items]
         return context_pb2.ListVersionsResponse(header=self._headers.make(), versions=listed, more=page.more)
 
@@ -120,7 +102,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
         opening = (await _first(requests)).open
         caller = _caller(context, opening.actor)
         async with contextlib.aclosing(
-            self._documents.sync(opening, requests, caller, self._headers.make, messages.context_info)
+            self._contexts().merged.sync(opening, requests, caller, self._headers.make, messages.context_info)
         ) as responses:
             async for response in responses:
                 yield response
@@ -131,7 +113,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     ) -> AsyncIterator[context_pb2.PresenceResponse]:
         opening = (await _first(requests)).open
         caller = _caller(context, opening.actor)
-        async with contextlib.aclosing(self._documents.presence(opening, requests, caller)) as changes:
+        async with contextlib.aclosing(self._contexts().merged.presence(opening, requests, caller)) as changes:
             async for states in changes:
                 yield context_pb2.PresenceResponse(states=states)
 
@@ -141,15 +123,17 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     ) -> context_pb2.DescribeContextResponse:
         """Return the committed record, with the document's size and cursor if this node can read them now."""
         ref = request.context
-        record = await self._registry.describe(ref.namespace, ref.name, read_options(request.options, context))
+        record = await self._contexts().registry.describe(
+            ref.namespace, ref.name, read_options(request.options, context)
+        )
         response = context_pb2.DescribeContextResponse(
             header=self._headers.make(),
             info=messages.context_info(record),
-            subscribers=self._documents.subscribers(record),
-            takes_keys=self._documents.takes_keys(),
+            subscribers=self._contexts().merged.subscribers(record),
+            takes_keys=self._contexts().merged.takes_keys(),
         )
         with contextlib.suppress(TallystickError):
-            described = await self._documents.described(record)
+            described = await self._contexts().merged.described(record)
             response.size.CopyFrom(described.size)
             response.cursor.CopyFrom(described.cursor)
         return response
@@ -157,7 +141,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     @calls.streaming
     async def Pull(self, request: context_pb2.PullRequest, context: Context) -> AsyncIterator[context_pb2.PullResponse]:
         is_first = True
-        async with contextlib.aclosing(self._documents.pull(request, _caller(context, ""))) as parts:
+        async with contextlib.aclosing(self._contexts().merged.pull(request, _caller(context, ""))) as parts:
             async for record, part in parts:
                 response = context_pb2.PullResponse(data=part.data)
                 if is_first:
@@ -172,7 +156,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     async def ReadForRun(
         self, request: context_pb2.ReadForRunRequest, context: Context
     ) -> AsyncIterator[context_pb2.PullResponse]:
-        record, parts = await self._run_edits.read(request, _caller(context, ""))
+        record, parts = await self._contexts().run_edits.read(request, _caller(context, ""))
         yield context_pb2.PullResponse(header=self._headers.make(), info=messages.context_info(record))
         for part in parts:
             yield context_pb2.PullResponse(data=part.data, cursor=part.cursor if part.is_last else None)
@@ -181,18 +165,18 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     async def EditForRun(
         self, request: context_pb2.EditForRunRequest, context: Context
     ) -> context_pb2.EditForRunResponse:
-        outcome = await self._run_edits.edit(request, _caller(context, request.actor))
+        outcome = await self._contexts().run_edits.edit(request, _caller(context, request.actor))
         return context_pb2.EditForRunResponse(header=self._headers.make(), outcome=outcome)
 
     @calls.unary
     async def History(self, request: context_pb2.HistoryRequest, context: Context) -> context_pb2.HistoryResponse:
-        response = await self._documents.history(request, _caller(context, ""))
+        response = await self._contexts().merged.history(request, _caller(context, ""))
         response.header.CopyFrom(self._headers.make())
         return response
 
     @calls.unary
     async def Blame(self, request: context_pb2.BlameRequest, context: Context) -> context_pb2.BlameResponse:
-        response = await self._documents.blame(request, _caller(context, ""))
+        response = await self._contexts().merged.blame(request, _caller(context, ""))
         response.header.CopyFrom(self._headers.make())
         return response
 
@@ -200,7 +184,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     async def ListOverlaps(
         self, request: context_pb2.ListOverlapsRequest, context: Context
     ) -> context_pb2.ListOverlapsResponse:
-        response = await self._documents.overlaps(request, _caller(context, ""))
+        response = await self._contexts().merged.overlaps(request, _caller(context, ""))
         response.header.CopyFrom(self._headers.make())
         return response
 
@@ -208,14 +192,14 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     async def RestoreContext(
         self, request: context_pb2.RestoreContextRequest, context: Context
     ) -> context_pb2.RestoreContextResponse:
-        changed, cursor = await self._documents.restore(request, _caller(context, request.actor))
+        changed, cursor = await self._contexts().merged.restore(request, _caller(context, request.actor))
         return context_pb2.RestoreContextResponse(header=self._headers.make(), cursor=cursor, changed=changed)
 
     @calls.unary
     async def SaveVersion(
         self, request: context_pb2.SaveVersionRequest, context: Context
     ) -> context_pb2.SaveVersionResponse:
-        version = await self._documents.save_version(request, _caller(context, request.actor))
+        version = await self._contexts().merged.save_version(request, _caller(context, request.actor))
         return context_pb2.SaveVersionResponse(header=self._headers.make(), version=messages.version_info(version))
 
     # Calls that involve all voters
@@ -229,9 +213,11 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
         if request.name:
             if not request.namespace:
                 raise Invalid("a context needs a namespace", metadata={"field": "namespace"})
-            found = await self._verifying.one(self._registry.info(request.namespace, request.name))
+            found = await self._contexts().verifying.one(
+                self._contexts().registry.info(request.namespace, request.name)
+            )
         else:
-            found = await self._verifying.all(request.namespace, deep=request.deep)
+            found = await self._contexts().verifying.all(request.namespace, deep=request.deep)
         return context_pb2.VerifyContextsResponse(
             header=self._headers.make(),
             nodes=found.nodes,
@@ -245,8 +231,8 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     async def CompactContext(
         self, request: context_pb2.CompactContextRequest, context: Context
     ) -> context_pb2.CompactContextResponse:
-        done = await self._compacting.compact(
-            self._registry.info(request.context.namespace, request.context.name),
+        done = await self._contexts().compacting.compact(
+            self._contexts().registry.info(request.context.namespace, request.context.name),
             actor=calls.actor(context, request.actor),
             timeout_s=calls.timeout_s(context),
             key=request.idempotency_key,
@@ -264,16 +250,16 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     async def TrimContext(
         self, request: context_pb2.TrimContextRequest, context: Context
     ) -> context_pb2.TrimContextResponse:
-        record = await self._documents.find(request.context, calls.timeout_s(context))
-        nodes = await self._maintenance.trim(record, calls.timeout_s(context))
+        record = await self._contexts().merged.find(request.context, calls.timeout_s(context))
+        nodes = await self._contexts().maintenance.trim(record, calls.timeout_s(context))
         return context_pb2.TrimContextResponse(header=self._headers.make(), nodes=nodes)
 
     @calls.unary
     async def ListLateEdits(
         self, request: context_pb2.ListLateEditsRequest, context: Context
     ) -> context_pb2.ListLateEditsResponse:
-        record = await self._documents.find(request.context, calls.timeout_s(context))
-        edits, unanswered = await self._maintenance.late_edits(
+        record = await self._contexts().merged.find(request.context, calls.timeout_s(context))
+        edits, unanswered = await self._contexts().maintenance.late_edits(
             record, request.after_node_id, request.after_number, calls.timeout_s(context)
         )
         return context_pb2.ListLateEditsResponse(header=self._headers.make(), edits=edits, unanswered=unanswered)
@@ -282,8 +268,10 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     async def DiscardLateEdits(
         self, request: context_pb2.DiscardLateEditsRequest, context: Context
     ) -> context_pb2.DiscardLateEditsResponse:
-        record = await self._documents.find(request.context, calls.timeout_s(context))
-        unanswered = await self._maintenance.discard(record, request.through_numbers, calls.timeout_s(context))
+        record = await self._contexts().merged.find(request.context, calls.timeout_s(context))
+        unanswered = await self._contexts().maintenance.discard(
+            record, request.through_numbers, calls.timeout_s(context)
+        )
         return context_pb2.DiscardLateEditsResponse(header=self._headers.make(), unanswered=unanswered)
 
 

@@ -34,7 +34,7 @@ from tallystick_node.consensus.entries import UnreadableEntryError
 from tallystick_node.consensus.members import EFFECTS_ID_BYTES, FIRST_GROUP, Members, decode_members
 from tallystick_node.contexts.documents.database_copy import check_copy
 from tallystick_node.contexts.documents.sql_schema import FILE_NAME as DOCUMENTS_NAME
-from tallystick_node.contexts.runtime import DOCUMENTS_NAME as DOCUMENTS_FOLDER
+from tallystick_node.contexts.documents.sql_schema import FOLDER_NAME as DOCUMENTS_FOLDER
 from tallystick_node.core.access import SetAccess
 from tallystick_node.core.contexts import AllocateWriters, StartEpoch, WriterIdsResult
 from tallystick_node.encoding.errors import WireError

@@ -1,4 +1,4 @@
-"""Identifier of a stored document."""
+"""Identifies a stored document, and the client that asks for it."""
 
 from __future__ import annotations
 
@@ -21,3 +21,17 @@ class ContextId(NamedTuple):
     def to_proto(self) -> peer_pb2.ContextId:
         """Convert to a message."""
         return peer_pb2.ContextId(guid=self.guid, epoch=self.epoch)
+
+
+class Caller(NamedTuple):
+    """Client that makes a request.
+
+    Attributes:
+        actor: name of the client.
+        peer: address of its connection.
+        timeout_s: maximum time that a wait may take.
+    """
+
+    actor: str
+    peer: str
+    timeout_s: float

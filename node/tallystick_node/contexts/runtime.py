@@ -13,6 +13,7 @@ from tallystick.v1 import cluster_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick.worker.v1.worker_pb2 import Request
 from tallystick_node.config.values import NodeConfig
+from tallystick_node.contexts.documents.sql_schema import FOLDER_NAME
 from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.interfaces import Documents, OnEarly, WorkerStatus
@@ -61,10 +62,6 @@ class NoDocuments:
         await asyncio.Event().wait()
 
 
-DOCUMENTS_NAME: Final = "contexts"
-"""Folder of the documents, within the data folder."""
-
-
 @dataclass(frozen=True, slots=True)
 class ClusterView:
     """The cluster as shared contexts see it.
@@ -91,10 +88,11 @@ class ContextRuntime:
     """Assembles the parts of shared contexts and runs their background tasks."""
 
     def __init__(self, config: NodeConfig, host: Host, registry: ContextRegistry, cluster: ClusterView) -> None:
+        self.registry = registry
         self._is_held = config.contexts
         self.documents: Documents = NoDocuments()
         if self._is_held:
-            folder = config.data_folder / DOCUMENTS_NAME
+            folder = config.data_folder / FOLDER_NAME
             self.documents = host.open_documents(folder, has_peers=len(config.members) > 1)
             if config.peer_address is None:
                 self.documents = StartedOnDemand(self.documents)
@@ -122,6 +120,8 @@ class ContextRuntime:
         )
         self.awaited = AwaitedValues(registry, self.merged, self.hub, self.run_edits)
         self._seals = StaleSealTask(registry, node_id=node_id, leads=cluster.leads, clock=host.clock)
+        if self._is_held:
+            registry.listen(self.merged.following)
 
     def report(self) -> cluster_pb2.ContextsStatus | None:
         """Return the status of the documents; None if this node stores none."""
@@ -164,10 +164,6 @@ class ContextRuntime:
             return record.epoch if record is not None else 0
 
         await fetch_edits(self.exchange, self.hub.node_id, self._voters(), epoch_of, within_s)
-
-    def stop_streams(self) -> None:
-        """End all open document streams with STOPPING, since the node stops accepting calls."""
-        self.hub.audience.stop()
 
 
 class _ReplicationListener:

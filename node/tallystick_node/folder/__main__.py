@@ -6,6 +6,7 @@ import contextlib
 import errno
 import fcntl
 import gc
+import importlib
 import json
 import logging
 import os
@@ -74,6 +75,7 @@ def _run(folder: Path, keys: StoreKeys) -> None:
     sign.claim()
     # The import takes most of the time until the node serves. It comes after the claim, so that of two nodes that start
     # on different machines, one sees the other's sign.
+    _import_raft_without_cryptography()
     from tallystick_node.folder.process import LogFile, run
     from tallystick_node.runtime import logs
 
@@ -84,6 +86,14 @@ def _run(folder: Path, keys: StoreKeys) -> None:
     logs.set_up("info", "json")
     run(folder, sign, log_file, keys)
     sign.remove()
+
+
+def _import_raft_without_cryptography() -> None:
+    """Keep PySyncObj from loading that optional package for its own transport, which no node uses."""
+    if "cryptography" not in sys.modules:
+        sys.modules["cryptography"] = None  # type: ignore[assignment]  # This makes its import fail.
+        importlib.import_module("tallystick_node.consensus.pysyncobj_patches")
+        del sys.modules["cryptography"]
 
 
 def _report(error: Exception) -> dict[str, str]:

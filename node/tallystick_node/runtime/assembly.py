@@ -1,4 +1,7 @@
-"""Build the parts of a node."""
+"""Build the parts of a node.
+
+A program waits for the node of its folder to start, so the larger parts that it may never need are imported late.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,6 @@ from tallystick_node.api.server import ClientServer
 from tallystick_node.api.steps import StepServicer
 from tallystick_node.api.teams import TeamServicer
 from tallystick_node.api.workflows import WorkflowServicer
-from tallystick_node.backups.create import Backups, Sources
 from tallystick_node.backups.limits import BACKUP_STALL_S, BACKUPS_AT_ONCE
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.cluster_time import ClusterClock
@@ -42,9 +44,8 @@ from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
 from tallystick_node.consensus.sync_thread import TimedSyncs
 from tallystick_node.consensus.tuning import Tuning
-from tallystick_node.contexts.documents.sql_schema import FILE_NAME as DOCUMENTS_FILE_NAME
-from tallystick_node.contexts.runtime import DOCUMENTS_NAME, ClusterView, ContextRuntime
-from tallystick_node.contexts.services.registry import ContextRegistry
+from tallystick_node.contexts.documents.sql_schema import FILE_NAME, FOLDER_NAME
+from tallystick_node.contexts.on_demand import ContextsOnDemand
 from tallystick_node.feed.feed import Feed
 from tallystick_node.host.frame_server import FrameServer
 from tallystick_node.host.interface import Host
@@ -87,6 +88,8 @@ from tallystick_node.storage.errors import StorageError
 if TYPE_CHECKING:
     from grpc.aio import ServerInterceptor
 
+    from tallystick_node.backups.create import Backups
+    from tallystick_node.contexts.runtime import ContextRuntime
     from tallystick_node.web.server import WebServer
 
 
@@ -121,7 +124,7 @@ class NodeParts:
         self._build_tasks()
         self._build_links(on_removed)
         self._applier.listeners.extend(
-            (self.erased_files, self._registry, self.permit_timer, self.workflow_changes, self.value_changes)
+            (self.erased_files, self.contexts, self.permit_timer, self.workflow_changes, self.value_changes)
         )
         self._applier.lease_listeners.append(self.lease_expiry)
         self._build_snapshots()
@@ -236,10 +239,9 @@ class NodeParts:
             logs=self.member_data.logs,
             frames_port=FramesPort(self.peer_frames, config.advertise_peer_frames),
         )
-        self._registry = ContextRegistry(self._log, self.database.reads.contexts, self.time.unix_ms)
-        self.contexts = ContextRuntime(config, host, self._registry, self._cluster_view())
-        self.value_changes = ValueChanges(self._log, self.database.reads, self.contexts.awaited.read)
-        self.contexts.awaited.listen(self.value_changes.on_change)
+        self.contexts = ContextsOnDemand(self._build_contexts)
+        self.value_changes = ValueChanges(self._log, self.database.reads, self.contexts.read)
+        exchange = None if config.peer_address is None else self.contexts.get().exchange
         self.links = PeerLinks(
             self._local,
             {},
@@ -256,7 +258,7 @@ class NodeParts:
         unlinked = functools.partial(self.member_data.unlinked_voters, self.links, self.peers)
         self.readiness = Readiness(self._log, self.status.is_serving, unlinked)
         self.directory = PeerDirectory(
-            replica.members, self.links, self.peers, lambda: self.status.has_leader, also=self.contexts.exchange
+            replica.members, self.links, self.peers, lambda: self.status.has_leader, also=exchange
         )
         self.directory.update(replica.members)
 
@@ -264,8 +266,11 @@ class NodeParts:
         self.member_data.on_link_status(status)
         self.directory.add_reported_members(from_proto(status.members))
 
-    def _cluster_view(self) -> ClusterView:
-        return ClusterView(
+    def _build_contexts(self) -> ContextRuntime:
+        from tallystick_node.contexts.runtime import ClusterView, ContextRuntime
+        from tallystick_node.contexts.services.registry import ContextRegistry
+
+        cluster = ClusterView(
             self._local,
             self.peers,
             self.credentials,
@@ -274,6 +279,10 @@ class NodeParts:
             leads=lambda: self.replica.raft.is_leader,
             version=lambda: self.replica.version,
         )
+        registry = ContextRegistry(self._log, self.database.reads.contexts, self.time.unix_ms)
+        contexts = ContextRuntime(self._config, self._host, registry, cluster)
+        contexts.awaited.listen(self.value_changes.on_change)
+        return contexts
 
     def _node_status(self) -> NodeStatus:
         return NodeStatus(
@@ -285,7 +294,7 @@ class NodeParts:
             self.feed,
             self._host,
             self.time,
-            self.contexts.report,
+            lambda: self.contexts.get().report(),
             self.retention_task,
             self.certificates.alarms,
             functools.partial(self.member_data.lost, self.links, self.peers),
@@ -327,24 +336,16 @@ class NodeParts:
                 lacks_tls=self._data.data_keys is not None and self._config.tls is None,
                 log=log,
             ),
-            ContextServicer(
-                self._registry,
-                self.contexts.merged,
-                self.contexts.verifying,
-                self.contexts.compacting,
-                self.contexts.maintenance,
-                self.contexts.run_edits,
-                headers,
-            ),
+            ContextServicer(self.contexts, headers),
             LeaseServicer(log, reads, headers),
             StepServicer(log, reads, headers, checks, self.replica),
             BranchServicer(log, reads, headers),
             TeamServicer(log, reads, headers, checks),
             PayloadServicer(log, reads, headers),
-            CausalityServicer(log, reads, headers, self.feed, self.contexts.observed),
+            CausalityServicer(log, reads, headers, self.feed, self.contexts),
             RetentionServicer(log, reads, headers, self.retention_task, self._archiving, self._host.clock),
             SchemaServicer(log, reads, headers, validators),
-            self._backup_servicer(),
+            BackupServicer(self._backups, at_once=BACKUPS_AT_ONCE, stall_s=BACKUP_STALL_S),
             AccessServicer(log, reads, headers, self.access),
             self.maintenance,
             ErasureServicer(log, reads, headers, self.replica, self.erased_files, self._config, self._host.files),
@@ -354,18 +355,20 @@ class NodeParts:
         ]
         return ClientServer(self._host, servicers, self._config.max_concurrent_calls, self.guard, self._interceptors)
 
-    def _backup_servicer(self) -> BackupServicer:
-        database, documents = self.database, self._config.data_folder / DOCUMENTS_NAME / DOCUMENTS_FILE_NAME
+    def _backups(self) -> Backups:
+        from tallystick_node.backups.create import Backups, Sources
+
+        contexts = self.contexts.get()
+        database, documents = self.database, self._config.data_folder / FOLDER_NAME / FILE_NAME
         sources = Sources(
             self._copies,
-            self.contexts.documents,
-            has_contexts=lambda: bool(self._registry.all_documents().items),
-            fetch_edits=self.contexts.fetch_edits,
+            contexts.documents,
+            has_contexts=lambda: bool(contexts.registry.all_documents().items),
+            fetch_edits=contexts.fetch_edits,
             size_bytes=lambda: database.size_bytes + (documents.stat().st_size if documents.exists() else 0),
             data_key=self._data_key,
         )
-        backups = Backups(self._config, self._host, self._log, sources, self.time.unix_ms)
-        return BackupServicer(backups, at_once=BACKUPS_AT_ONCE, stall_s=BACKUP_STALL_S)
+        return Backups(self._config, self._host, self._log, sources, self.time.unix_ms)
 
     def _web_server(self) -> WebServer:
         # Imported here, so that a node without an HTTP port starts without the modules that only the port needs.
@@ -374,7 +377,7 @@ class NodeParts:
         from tallystick_node.web.run_metrics import workflow_metrics
         from tallystick_node.web.server import WebServer
 
-        contexts = self.contexts
+        contexts = self.contexts.get()
         sources = NodeSources(
             self._config,
             self.status.report,

@@ -23,11 +23,9 @@ import orjson
 from tallystick_node.config.key_settings import tls_needed
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import FIRST_VERSION, Members, decode_members
-from tallystick_node.contexts.documents.open_database import move_damaged_database
 from tallystick_node.host.interface import Host
 from tallystick_node.services.applier import apply_journal
 from tallystick_node.storage.disk_failures import diagnose
-from tallystick_node.storage.encryption.conversion import encrypt_folder, is_converted
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.databases import encrypted_databases
 from tallystick_node.storage.encryption.folder import (
@@ -193,6 +191,9 @@ def _members(database: Database) -> Members:
 
 def _encrypt(config: NodeConfig, keyring: Keyring) -> EncryptionState:
     """Encrypt the files that are plain, as far as the disk has space."""
+    from tallystick_node.contexts.documents.open_database import move_damaged_database
+    from tallystick_node.storage.encryption.conversion import encrypt_folder, is_converted
+
     folder = config.data_folder
     if is_converted(folder):
         return "on"

@@ -12,8 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tallystick.v1.maintenance_pb2 import CompactFilesResponse
-from tallystick_node.contexts.documents.sql_schema import FILE_NAME
-from tallystick_node.contexts.runtime import DOCUMENTS_NAME
+from tallystick_node.contexts.documents.sql_schema import FILE_NAME, FOLDER_NAME
 from tallystick_node.storage.errors import StorageError
 from tallystick_node.storage.identity import lock_folder
 from tallystick_node.storage.quarantine import check_not_quarantined
@@ -33,7 +32,7 @@ def compact_folder(folder: Path, should_stop: Callable[[], bool] = lambda: False
         raise StorageError(f"{folder} is neither the data folder of a node nor a store")
     check_not_quarantined(folder)
     # The next start removes copies with these prefixes that a crash left.
-    prefixes = {folder / STATE_NAME: EXPORT_PREFIX, folder / DOCUMENTS_NAME / FILE_NAME: DOCUMENTS_EXPORT_PREFIX}
+    prefixes = {folder / STATE_NAME: EXPORT_PREFIX, folder / FOLDER_NAME / FILE_NAME: DOCUMENTS_EXPORT_PREFIX}
     with lock_folder(folder):
         before_bytes = sum(map(stored_bytes, prefixes))
         for path in filter(Path.exists, prefixes):

@@ -142,7 +142,7 @@ class Node:
             check_not_quarantined(self._config.data_folder)  # raises the same error as every later start
         finally:
             self._parts.peers.close()
-            self._parts.contexts.exchange.close()
+            self._parts.contexts.close()
             self._parts.snapshots.close()
             if peer_server is not None:
                 await peer_server.stop(None)
@@ -233,7 +233,7 @@ class Node:
         self._parts.peers.add_to(server)
         self._parts.workers.add_to(server)
         self._parts.snapshots.add_to(server)
-        self._parts.contexts.exchange.add_to(server)
+        self._parts.contexts.get().exchange.add_to(server)
         if self._config.auto_join:
             serve_join(server, self._parts.peers.admission, self._parts.auto_join.answer)
         server.add_generic_rpc_handlers((OtherMethods(self._parts.peers.admission.refused_callers),))

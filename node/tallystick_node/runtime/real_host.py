@@ -15,8 +15,6 @@ from tallystick._rpc.channels import open_channel
 from tallystick_node.config.key_settings import key_variables
 from tallystick_node.consensus.sync_thread import SyncThread
 from tallystick_node.contexts.documents.sql_schema import FILE_NAME
-from tallystick_node.contexts.worker.supervisor import Supervisor
-from tallystick_node.contexts.worker.worker_process import WorkerSubprocess
 from tallystick_node.host.interface import Options
 from tallystick_node.host.system import UPTIME_COUNTS_SLEEP, uptime_s
 from tallystick_node.storage import limits
@@ -78,6 +76,9 @@ class RealHost:
         return Database.open(path, waiting_commands=limits.WAITING_COMMANDS)
 
     def open_documents(self, folder: Path, *, has_peers: bool) -> Documents:
+        from tallystick_node.contexts.worker.supervisor import Supervisor
+        from tallystick_node.contexts.worker.worker_process import WorkerSubprocess
+
         return Supervisor(
             folder,
             has_peers=has_peers,

@@ -216,7 +216,7 @@ class IdleNode:
 
     def is_idle(self) -> bool:
         """Return whether it has no fault, caller or deadline that only its regular checks would notice."""
-        machine, worker, contexts = self._machine, self._host.worker, self._parts.contexts
+        machine, worker, contexts = self._machine, self._host.worker, self._parts.contexts.get()
         if machine.is_stuck or machine.sync_s != QUICK_SYNC_S or machine.is_state_rotten:
             return False
         if worker is not None and (worker.stands or contexts.hub.worker_tasks.needs_full_scan):

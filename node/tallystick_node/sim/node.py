@@ -10,7 +10,7 @@ from typing import Final
 
 from tallystick_node.config.values import Member, NodeConfig
 from tallystick_node.consensus.tuning import Tuning
-from tallystick_node.contexts.runtime import DOCUMENTS_NAME
+from tallystick_node.contexts.documents.sql_schema import FOLDER_NAME
 from tallystick_node.peers.identity import LogEnd
 from tallystick_node.runtime.data_folder import root_cause
 from tallystick_node.runtime.member_data import Replaced
@@ -112,7 +112,7 @@ class SimNode:
     @property
     def documents_folder(self) -> Path:
         """Folder of its documents."""
-        return self.config.data_folder / DOCUMENTS_NAME
+        return self.config.data_folder / FOLDER_NAME
 
     def start(self) -> None:
         """Start a process on the machine, unless there is one."""

@@ -18,8 +18,8 @@ from tallystick.contexts.context import Context
 from tallystick.testing import SimCluster
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents.database import DocumentDatabase
+from tallystick_node.contexts.documents.sql_schema import FOLDER_NAME
 from tallystick_node.contexts.ids import ContextId
-from tallystick_node.contexts.runtime import DOCUMENTS_NAME
 from tallystick_node.contexts.updates import state_vectors
 from tallystick_node.contexts.updates.delete_sets import Deletes
 from tallystick_node.contexts.updates.state_vectors import StateVector
@@ -221,7 +221,7 @@ def test_a_digest_without_what_is_deleted_notices_none_of_it(monkeypatch: pytest
 @pytest.mark.slow
 def test_documents_of_an_old_disk_do_no_harm() -> None:
     async def scenario(cluster: SimCluster) -> None:
-        folder = cluster.nodes["c"].config.data_folder / DOCUMENTS_NAME
+        folder = cluster.nodes["c"].config.data_folder / FOLDER_NAME
         old = folder.with_name("old")
         async with at(cluster, "a") as context:
             context.list("log").append("old")

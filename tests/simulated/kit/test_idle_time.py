@@ -261,7 +261,7 @@ def test_the_presence_of_a_client_whose_node_died_ends_at_the_same_time():
     async def scenario(cluster):
         async with cluster.connect() as client, client.context("plan") as plan:
             node, _ = cluster.nodes["a"].running
-            presence = node._parts.contexts.hub.presence
+            presence = node._parts.contexts.get().hub.presence
             plan.presence.set({"doing": "review"})
             await cluster.sleep(1)
             (guid,) = presence._documents

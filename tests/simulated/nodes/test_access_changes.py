@@ -242,7 +242,7 @@ def test_a_compaction_whose_caller_loses_its_right_leaves_the_context_writable(m
                     lambda node: node.contexts.CompactContext,
                     context_pb2.CompactContextRequest(context={"namespace": "demo", "name": "doc"}),
                 )
-        record = cluster.nodes["a"]._node._parts._registry.info("demo", "doc")
+        record = cluster.nodes["a"]._node._parts.contexts.get().registry.info("demo", "doc")
         assert (record.epoch, record.is_sealed) == (1, False)
 
     play(scenario, identity="admin", contexts=True)

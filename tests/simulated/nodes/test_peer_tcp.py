@@ -22,7 +22,7 @@ def _edits_over_tcp(cluster: SimCluster) -> dict[tuple[str, str], bool]:
         (name, peer_id): peer.link.counters.tcp_connects > 0
         for name, node in cluster.nodes.items()
         if node._node is not None
-        for peer_id, peer in node._node._parts.contexts.exchange._peers.items()
+        for peer_id, peer in node._node._parts.contexts.get().exchange._peers.items()
         if peer.link is not None and peer.link.is_connected
     }
 

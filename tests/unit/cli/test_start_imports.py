@@ -4,19 +4,28 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 from typing import Final
 
 import click
 import pytest
 from click.testing import CliRunner
 
+import tallystick
 from tallystick_node.cli import main
 
 LATER: Final = "jsonschema_rs rich prometheus_client websockets"
 """With the first schema, the first table that is drawn, the HTTP port."""
 NOT_IN_A_FOLDER: Final = (
-    "tallystick._model.log tallystick_node.storage.encryption.node_keys tallystick_node.contexts.worker.main"
+    "tallystick._model.log tallystick_node.storage.encryption.node_keys tallystick_node.contexts.worker.main "
+    "tallystick_node.contexts.worker.supervisor "
+    "tallystick_node.contexts.services.registry tallystick_node.backups.create "
+    "tallystick_node.storage.encryption.conversion"
 )
+
+
+def _own_name(agent: tallystick.sync.SyncAgent) -> str:
+    return agent.name
 
 
 def _loaded(code: str, names: str) -> set[str]:
@@ -45,6 +54,23 @@ def _loaded(code: str, names: str) -> set[str]:
 )
 def test_no_start_loads_what_it_may_never_need(code: str, names: str) -> None:
     assert _loaded(code, names) == set()
+
+
+@pytest.mark.slow
+def test_the_node_of_a_folder_loads_contexts_with_the_first_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    imports = tmp_path / "imports"
+    (tmp_path / "sitecustomize.py").write_text(
+        f"import sys\nfile = open({str(imports)!r}, 'a', buffering=1)\n"
+        "sys.addaudithook(lambda event, values: event == 'import' and print(values[0], file=file))"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    with tallystick.sync.connect(tmp_path / "agents", timeout_s=60) as client:
+        assert client.agent("a").run(_own_name) == "a"
+        assert not {*NOT_IN_A_FOLDER.split(), "cryptography.fernet"} & {*imports.read_text().split()}
+        assert list(client.contexts()) == []
+        assert "tallystick_node.contexts.services.registry" in imports.read_text().split()
 
 
 def test_help_says_of_each_command_what_the_command_says() -> None:

@@ -19,6 +19,8 @@ from tallystick_node.storage.sqlite import SqliteConnection, close_on_error
 FORMAT: Final = 2
 _FIRST_FORMAT: Final = 1
 FILE_NAME: Final = "contexts.db"
+FOLDER_NAME: Final = "contexts"
+"""Folder of the documents, within the data folder."""
 
 _LOOK_AT_ALL_BYTES: Final = 16 * 1024 * 1024
 """Database size up to which SQLite checks it completely when it is opened."""

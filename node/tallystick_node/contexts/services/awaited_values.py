@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection
 
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
-from tallystick_node.contexts.ids import ContextId
-from tallystick_node.contexts.services.documents import Caller, DocumentService
+from tallystick_node.contexts.ids import Caller, ContextId
+from tallystick_node.contexts.services.documents import DocumentService
 from tallystick_node.contexts.services.queries import DocumentQueries
 from tallystick_node.contexts.services.registry import ContextRegistry
 from tallystick_node.contexts.services.run_edits import RunEdits

@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass
 from typing import Final
 
 from tallystick._util.long_lived import LongLivedTasks
@@ -22,7 +21,7 @@ from tallystick.peer.v1.maintenance_pb2 import VersionKey
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
-from tallystick_node.contexts.ids import ContextId
+from tallystick_node.contexts.ids import Caller, ContextId
 from tallystick_node.contexts.interfaces import LogCoverage
 from tallystick_node.contexts.limits import DOCUMENT_BYTES
 from tallystick_node.contexts.services.presence_stream import PresenceStream
@@ -41,21 +40,6 @@ from tallystick_node.services.replicated_log import Consistency, ReadOptions, pa
 from tallystick_node.versions import Since
 
 _INCARNATION_BYTES: Final = 16
-
-
-@dataclass(frozen=True, slots=True)
-class Caller:
-    """Client that makes a request.
-
-    Attributes:
-        actor: name of the client.
-        peer: address of its connection.
-        timeout_s: maximum time that a wait may take.
-    """
-
-    actor: str
-    peer: str
-    timeout_s: float
 
 
 class DocumentService:
@@ -99,8 +83,7 @@ class DocumentService:
         return self._version() >= Since.CONTEXT_MAINTENANCE
 
     async def run(self) -> None:
-        """Forward committed changes of contexts to the document worker until cancelled."""
-        self._registry.listen(self.following)
+        """Keep the document worker in step with the registry until cancelled."""
         async with LongLivedTasks() as tasks:
             tasks.start("hub", self._hub.run, restarts=True)
             await self.following.run()

@@ -21,10 +21,10 @@ from tallystick.peer.v1 import peer_pb2
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
-from tallystick_node.contexts.ids import ContextId
+from tallystick_node.contexts.ids import Caller, ContextId
 from tallystick_node.contexts.interfaces import Comparison
 from tallystick_node.contexts.limits import RUN_CAUSE, UPDATE_BYTES
-from tallystick_node.contexts.services.documents import Caller, DocumentService
+from tallystick_node.contexts.services.documents import DocumentService
 from tallystick_node.contexts.services.queries import ResponsePart, split_response
 from tallystick_node.contexts.services.registry import ContextRegistry, check_writer
 from tallystick_node.core import limits as core_limits

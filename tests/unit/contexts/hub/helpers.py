@@ -14,9 +14,9 @@ from tallystick.errors import Conflict, Reason, TallystickError, Unavailable
 from tallystick.v1 import common_pb2, context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
-from tallystick_node.contexts.ids import ContextId
+from tallystick_node.contexts.ids import Caller, ContextId
 from tallystick_node.contexts.interfaces import OnEarly, WorkerStatus
-from tallystick_node.contexts.services.documents import Caller, DocumentService
+from tallystick_node.contexts.services.documents import DocumentService
 from tallystick_node.contexts.services.registry import ContextListener, ContextRegistry
 from tallystick_node.contexts.updates.state_vectors import decode
 from tallystick_node.contexts.updates.validation import UpdateSender, validate_update
@@ -308,6 +308,7 @@ class Stage:
             self.port, node_id="a", clock=lambda: self.now_s, unix_ms=lambda: 5, voters=lambda: self.voters
         )
         self.merged = DocumentService(cast("ContextRegistry", self.decided), self.hub, lambda: 2)
+        self.decided.listen(self.merged.following)
 
 
 @asynccontextmanager

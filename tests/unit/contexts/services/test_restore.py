@@ -8,8 +8,7 @@ import pytest
 
 from tallystick.errors import Undecided
 from tallystick.v1 import context_pb2
-from tallystick_node.contexts.ids import ContextId
-from tallystick_node.contexts.services.documents import Caller
+from tallystick_node.contexts.ids import Caller, ContextId
 from tests.unit.contexts.hub.helpers import GUID, WRITER, Stage, record, stage
 
 REF = context_pb2.ContextRef(namespace="demo", name="plan")
