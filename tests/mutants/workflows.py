@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tallystick.runs.permits import Permits
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows import suspension
 from tallystick.workflows.cancellation import Cancellation
@@ -11,9 +12,10 @@ from tallystick.workflows.output import Output
 from tallystick.workflows.waits import Waits
 from tallystick_node.core import leases
 from tallystick_node.core.types import Target
-from tallystick_node.core.workflows import runs, suspects
+from tallystick_node.core.workflows import permits, runs, suspects
 from tallystick_node.core.workflows.records import RunStatus, WaitKind
 from tallystick_node.storage.state import workflows as stored
+from tallystick_node.storage.state.permits import SqlPermitTables
 from tests.mutants.guard import Guard, replaced, run_plan
 from tests.programs.histories import run_seed
 from tests.programs.program import Statement
@@ -132,5 +134,8 @@ GUARDS = (
         _run,
         ("workflow progress: workflow progress: the schedule",),
     ),
+    Guard("permit-count", replaced(SqlPermitTables, "count_given", lambda *_: 0), _run, ("workflow permits",)),
+    Guard("permit-release", replaced(Permits, "_give_up", lambda *_: None), _run, ("workflow permits",)),
+    Guard("permit-wake-up", replaced(permits, "make_due", lambda *_: None), _run, ("workflow permits",)),
     Guard("workflow-reset", replaced(Output, "add", _add_no_reset), _run, ("workflow output",), seeds=(3, 5)),
 )

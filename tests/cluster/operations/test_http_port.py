@@ -66,6 +66,7 @@ async def test_health_and_strangers(tmp_path: Path) -> None:
             for name in ("one", "two"):
                 await client.agent(name).start("unserved")
         assert await asyncio.to_thread(_runs, f"http://{address}/metrics") == {"queued": 2, "running": 0, "waiting": 0}
+        assert (await asyncio.to_thread(_figures, f"http://{address}/metrics"))["tallystick_limit_waiters"] == 0
         # Let in, and told that there is no such context. A repeated request would be refused before the handshake.
         for name, origin in (("one", None), ("two", "https://board.example")):
             async with connect(f"ws://{address}/yjs/demo/{name}", origin=_origin(origin)) as socket:

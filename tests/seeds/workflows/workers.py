@@ -16,6 +16,7 @@ from tests.seeds.workflows import checks
 from tests.seeds.workflows.frozen_clocks import FrozenClocks
 from tests.seeds.workflows.jobs import WITNESS, WORKFLOWS, Fact, Witness, fragile
 from tests.seeds.workflows.pauses import LongPauses, patient
+from tests.seeds.workflows.permits import LimitedRuns, limited
 from tests.seeds.workflows.users import NAMESPACE, Stuck, Users, WorkflowRecords
 
 WORKERS: Final = 2
@@ -44,12 +45,14 @@ class WorkflowLoad:
         self._client = cluster.connect(NAMESPACE, timeout_s=_CALL_S, actor="user")
         self._users = Users(self._client, self.records, random.Random(self._rng.random()), lambda: cluster.now_s)
         self._pauses = LongPauses(self._client, lambda: cluster.now_s)
+        self._limited = LimitedRuns(self._client, random.Random(f"limits {cluster.seed}"))
         self._tasks: list[asyncio.Task[None]] = []
 
     async def run(self) -> None:
         """Start the users and workers, and return when the faults of the workers are over."""
         self._tasks = [asyncio.create_task(each) for each in (self._users.run(), self._watch_clocks())]
         self._tasks.append(asyncio.create_task(self._pauses.run(self._ends_s)))
+        self._tasks.append(asyncio.create_task(self._limited.run()))
         await asyncio.gather(*(self._disturb(place, random.Random(self._rng.random())) for place in range(WORKERS)))
         self._users.slow_down()
 
@@ -59,6 +62,7 @@ class WorkflowLoad:
         for name, node in self._cluster.nodes.items():
             if abs(node.machine.wall_offset_s - latest_s) > CLOCKS_AGREE_S:
                 self._cluster.jump_clock(name, latest_s)
+        of_limits = await self._limited.broken(self.records.facts, 2 * PATIENCE_S)
         finishing = asyncio.create_task(self._users.finish(PATIENCE_S))
         self._tasks.append(finishing)
         living = [worker.task for worker in self._workers.values()]
@@ -73,7 +77,8 @@ class WorkflowLoad:
         for worker in self._workers.values():
             await worker.stop()
         async with self._cluster.connect(NAMESPACE, timeout_s=PATIENCE_S, actor="judge") as client:
-            return await checks.broken(client, self.records, self._clock_error_s) or await self._check_blame(client)
+            complaints = await checks.broken(client, self.records, self._clock_error_s)
+            return complaints or of_limits or await self._check_blame(client)
 
     async def _check_blame(self, client: Client) -> list[str]:
         """Only a run that kills its workers fails. This needs a healed cluster, which loses no other workers."""
@@ -175,5 +180,8 @@ class _Worker:
         await self.task
 
     async def _main(self) -> None:
-        async with self._client, self._client.worker(*WORKFLOWS, patient, concurrency=3, ttl_s=TTL_S, grace_s=1.0):
+        async with (
+            self._client,
+            self._client.worker(*WORKFLOWS, patient, limited, concurrency=3, ttl_s=TTL_S, grace_s=1.0),
+        ):
             await self._stops.wait()

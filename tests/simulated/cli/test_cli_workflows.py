@@ -339,3 +339,22 @@ async def test_held_runs_are_resolved_together_and_a_refused_one_is_named(cluste
         assert refused.code == ExitCode.REFUSED and f"skipped run {run.id}" in refused.err
         assert (await says(cluster, *resolve)).out == "Changed 1 of 1 run.\n"
         assert await run.result() == "old"
+
+
+@tallystick.workflow
+async def one_per_tenant(agent):
+    async with agent.limit(tallystick.Limit("tenant", concurrency=1), key="acme"):
+        await agent.receive()
+
+
+@pytest.mark.slow
+@simulated()
+async def test_the_holders_and_waiters_of_limits_are_listed(cluster, client, says):
+    async with client.worker(one_per_tenant):
+        for name in "ba":
+            await has_status(await client.agent(name).start(one_per_tenant, id="r"), "waiting")
+    rows = [line.split()[:5] for line in (await says(cluster, "limit", "list")).out.splitlines() if "acme" in line]
+    assert rows == [["tenant", "acme", "holds", "b", "r"], ["tenant", "acme", "waits", "a", "r"]]
+    (record,) = records(await says(cluster, "limit", "list", "tenant", "--prefix", "a", "--json"))
+    assert (record["agent"], record["is_held"]) == ("a", False)
+    assert records(await says(cluster, "limit", "list", "other", "--json")) == []

@@ -10,6 +10,7 @@ import pytest
 
 import tallystick
 from tallystick import Conflict, Invalid, Limit, QuotaExceeded, Reason
+from tallystick.integrations._loops import LoopOptions, open_loop
 from tallystick.v1 import common_pb2, permit_pb2
 from tallystick.workflows import control
 from tallystick_node.core import limits
@@ -358,6 +359,21 @@ async def test_a_delayed_request_takes_no_permit_after_its_release(cluster, clie
         assert await permits(client) == []
 
 
+@simulated()
+async def test_the_options_of_an_adapter_take_a_limit(cluster, client):
+    options = {"limit": TOKENS, "limit_units": 300, "limit_key": lambda: tallystick.current_run().agent.name}
+
+    async def model():
+        return [now(), [each.key async for each in client.permits()]]
+
+    async def plain(_agent):
+        with open_loop("bot") as loop:
+            return [await loop.call("model/bot", n, model, LoopOptions(options, None, None).model) for n in range(2)]
+
+    (first, keys), (second, _) = await client.agent("a").run(plain)
+    assert (round(second - first), keys) == (3, ["a"])
+
+
 def test_wrong_options_are_refused_where_they_are_declared():
     for numbers in {}, {"concurrency": 0}, {"concurrency": 1.5}, {"rate": 0}, {"rate": 1, "per_s": float("nan")}:
         with pytest.raises(Invalid, match="limit 'x' needs"):
@@ -373,6 +389,7 @@ def test_wrong_options_are_refused_where_they_are_declared():
 
 
 @pytest.mark.long
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("in_one_run", [False, True])
 @simulated()
 async def test_2000_documents_use_the_rate_while_workers_are_killed(cluster, client, called, in_one_run):
@@ -405,6 +422,7 @@ async def of_tenant(agent, tenant):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 @simulated()
 async def test_1000_runs_of_one_customer_do_not_delay_another(cluster, client):
     for n in range(1000):

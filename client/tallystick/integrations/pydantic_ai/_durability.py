@@ -67,7 +67,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         bot = Agent(model, name="support", capabilities=[TallystickDurability()])
 
     Args:
-        model_calls: The `attempts`, `retry_on`, `backoff` and `timeout_s` of a model call, as for `tallystick.step`.
+        model_calls: The options of `tallystick.step` for the retries, the timeout and the limit of a model call.
         tool_calls: The same for a tool call, which gets one attempt by default.
         price: The dollars for a million `input_tokens` and `output_tokens`, as a dict. You can also pass a function
             that gets the model's name and those two counts, and returns the dollars for that call.
