@@ -1,7 +1,8 @@
 """`Agent.results`: wait for many runs, and wake the waiting workflow only once.
 
-One recorded call waits, and stores the small results together. It only names the runs with an error or a large result.
-`RunHandle.result` then fetches those, so their errors are remembered, forgotten and retried like any other.
+One recorded call waits, and stores the small results together. It only names the runs with an error or a large result,
+and those that wait for the caller. `RunHandle.result` then fetches those, so their errors are remembered, forgotten and
+retried like any other.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any, Final, cast
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped, without_shape
-from tallystick.errors import Invalid, Reason, Refused
+from tallystick.errors import Conflict, Invalid, Reason, Refused
 from tallystick.runs.identity import call_digest
 from tallystick.runs.large_results import looks_like_reference
 from tallystick.runs.notes import FAILURE
@@ -91,11 +92,19 @@ async def _ends(
         # Only children are kept for as long as their parent is open, so the end of another run is stored at once.
         if not unended or any(run.parent != own or (fails_early and _has_failed(run)) for run in ended.values()):
             return await _to_store(store, ended)
-        for run in unended.values():
-            execution.check_other_agent(run.agent)
         count = len(unended) if all(run.parent == own for run in unended.values()) else 1
         wait = replace(wait, runs=tuple(unended), ends=count, wakes_on_failure=fails_early)
-        await execution.waits.waiting(wait, partial(_until_over, store, list(unended.values()), wait))
+        try:
+            for run in unended.values():
+                execution.check_other_agent(run.agent)
+            await execution.waits.waiting(wait, partial(_until_over, store, list(unended.values()), wait))
+        except Conflict as error:
+            if fails_early or error.reason is not Reason.RUN_CIRCLE:
+                raise
+            awaited = error.metadata.get("awaited")
+            runs = zip(names, found, strict=True)
+            circle = {at: run for at, run in runs if run.agent == own.agent or str(run.number) == awaited}
+            return await _to_store(store, ended | circle)
 
 
 def _has_unseen_error(scope: Scope, store: WorkflowStore, run: RunInfo) -> bool:

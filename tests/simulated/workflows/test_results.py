@@ -192,3 +192,34 @@ async def test_a_late_worker_raises_the_earliest_error(cluster, client):
     async with client.worker(lead):
         with pytest.raises(ValueError, match="after 5"):
             await run.result()
+
+
+@tallystick.workflow
+async def awaits_its_lead(agent):
+    return await agent.client.agent("lead").get_run("r").result()
+
+
+@tallystick.workflow
+async def in_a_circle(agent, name, return_exceptions):
+    early, late = await started(agent, [(0, 1), (60, 3)])
+    circle = await agent.client.agent(name).start(awaits_its_lead, id="circle")
+    await agent.receive()
+    first, error, last = await agent.results([early, circle, late], return_exceptions=return_exceptions)
+    await agent.sleep(10)
+    return [first, error.reason.value, last]
+
+
+@pytest.mark.parametrize("name", ["lead", "other"])
+@pytest.mark.parametrize("return_exceptions", [True, False])
+@simulated()
+async def test_a_circle_is_the_error_of_the_run_that_closes_it(cluster, client, name, return_exceptions):
+    async with client.worker(in_a_circle, awaits_its_lead, child):
+        run = await client.agent("lead").start(in_a_circle, name, return_exceptions, id="r")
+        await has_status(run, "waiting")
+        await has_status(client.agent(name).get_run("circle"), "queued" if name == "lead" else "waiting")
+        await client.agent("lead").send("go")
+        if return_exceptions:
+            assert await run.result() == [1, "RUN_CIRCLE", 3]
+        else:
+            with pytest.raises(tallystick.Conflict, match="RUN_CIRCLE"):
+                await run.result(timeout_s=20)
