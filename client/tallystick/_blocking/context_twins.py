@@ -24,6 +24,7 @@ from tallystick._blocking.portal import Portal, SyncIterator
 from tallystick._model.consistency import Consistency
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON, JSONLike
+from tallystick.contexts.changes import Change
 from tallystick.contexts.context import Context
 from tallystick.contexts.delivery import Ack
 from tallystick.contexts.node_records import (
@@ -55,7 +56,7 @@ from tallystick.contexts.views.set import Element, SetView
 from tallystick.contexts.views.text import TextView
 from tallystick.contexts.views.text_anchor import TextAnchor
 from tallystick.contexts.views.values import Value, ValueLike
-from tallystick.workflows.claim_table import Change, ClaimInfo
+from tallystick.workflows.claim_table import ClaimInfo
 
 if TYPE_CHECKING:
     from tallystick._blocking.twins import SyncClient

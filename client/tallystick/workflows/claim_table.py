@@ -103,7 +103,7 @@ class ClaimInfo:
         return now_unix_ms > self.until_unix_ms + MARGIN_S * 1000
 
 
-Change: TypeAlias = Callable[[int, ClaimInfo | None], Operation | None]
+ClaimChange: TypeAlias = Callable[[int, ClaimInfo | None], Operation | None]
 
 
 class ClaimTable:
@@ -122,7 +122,7 @@ class ClaimTable:
         return await current_claims(snapshot.state, self._runs)
 
     async def change(
-        self, task: str, word: str, step: Change, timeout_s: float | None, key: str | None = None
+        self, task: str, word: str, step: ClaimChange, timeout_s: float | None, key: str | None = None
     ) -> int | None:
         """Append what `step` returns for the next epoch and the current claim. Return that epoch, or None for None."""
         for _ in range(ATTEMPTS):

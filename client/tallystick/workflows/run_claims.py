@@ -25,7 +25,7 @@ from tallystick.runs.replay import Call
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 from tallystick.workflows.claim_table import (
     NEVER,
-    Change,
+    ClaimChange,
     ClaimInfo,
     ClaimingRun,
     ClaimTable,
@@ -201,7 +201,7 @@ class _Held:
         self._notes.add(CLAIM, digest_of([self.info.holder, what]), {**value, "names": replaced})
 
 
-async def _change(execution: Execution, log: str, task: str, word: str, change: Change) -> None:
+async def _change(execution: Execution, log: str, task: str, word: str, change: ClaimChange) -> None:
     def fenced(epoch: int, held: ClaimInfo | None) -> Operation | None:
         if held and held.run and held.run.number == execution.number and held.run.retries > execution.retries:
             raise StaleOwner(f"run {execution.id!r} was retried, so another execution holds the task {task!r}")

@@ -25,8 +25,8 @@ def condition_of(message: pb.ValueCondition) -> Condition:
 
 
 def message_of(text: str) -> pb.ValueCondition:
-    condition = Condition.of(text)
-    return pb.ValueCondition(**condition._asdict() | {"digest": bytes.fromhex(condition.digest)})
+    fields = Condition.of(text)._asdict()
+    return pb.ValueCondition(digest=bytes.fromhex(fields.pop("digest")), **fields)
 
 
 async def compare(values: ValueChanges, request: pb.ValueRequest, timeout_s: float) -> pb.CompareValueResponse:
@@ -45,11 +45,11 @@ async def watch(values: ValueChanges, changes: WorkflowChanges, request: pb.Valu
     source = condition.source(request.namespace)
     subject = source.namespace, f"values of {source.name}"  # No agent has such a name.
 
-    def tell() -> None:
+    def notify() -> None:
         changed.set()
         changes.wake(subject)
 
-    with values.listening(source, tell):
+    with values.listening(source, notify):
         while not (await values.read(source, [condition])).wakes(condition):
             yield False
             await asyncio.sleep(BETWEEN_COMPARISONS_S)

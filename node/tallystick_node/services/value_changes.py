@@ -66,7 +66,7 @@ class Content:
 
 
 class ValueChanges:
-    """Tells streams of changes, and on the leader wakes suspended runs. It listens to the applier."""
+    """Reports changes to streams, and on the leader wakes suspended runs. It listens to the applier."""
 
     def __init__(self, log: ReplicatedLog, reads: StateQueries, contexts: ContextValues) -> None:
         self._log, self._reads, self._rows, self._contexts = log, reads, reads.workflows, contexts
@@ -96,21 +96,21 @@ class ValueChanges:
 
     def on_change(self, namespace: str, name: str) -> None:
         """Record that the agent or the context of this name may have changed."""
-        for tell in self._streams.get((namespace, name), ()):
-            tell()
+        for notify in self._streams.get((namespace, name), ()):
+            notify()
         if sources := self._awaited.get((namespace, name)):
             self._changed |= sources
             self._has_news.set()
 
     @contextmanager
-    def listening(self, source: Source, tell: Callable[[], None]) -> Iterator[None]:
-        """Within the block, call `tell` whenever the source may have changed."""
+    def listening(self, source: Source, notify: Callable[[], None]) -> Iterator[None]:
+        """Within the block, call `notify` whenever the source may have changed."""
         streams = self._streams.setdefault(source[:2], {})
-        streams[tell] = None
+        streams[notify] = None
         try:
             yield
         finally:
-            del streams[tell]
+            del streams[notify]
             if not streams:
                 del self._streams[source[:2]]
 

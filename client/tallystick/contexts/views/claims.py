@@ -38,7 +38,7 @@ from tallystick.runs.log import AgentLog
 from tallystick.runs.scope import CURRENT
 from tallystick.workflows.claim_table import (
     NEVER,
-    Change,
+    ClaimChange,
     ClaimInfo,
     ClaimsLog,
     ClaimTable,
@@ -323,7 +323,7 @@ class Claims:
             return error.reason is Reason.KEY_REUSED
         raise AssertionError("an append beyond the end of the log was applied")
 
-    async def _step(self, task: str, word: str, step: Change, timeout_s: float | None) -> int | None:
+    async def _step(self, task: str, word: str, step: ClaimChange, timeout_s: float | None) -> int | None:
         """Do as `ClaimTable.change`, for a call that takes no key."""
         with if_undecided(_LET_EXPIRE if word == "release" else AS_IT_IS):
             return await self._table.change(task, word, step, timeout_s, None)
