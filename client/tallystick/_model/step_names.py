@@ -56,11 +56,6 @@ def is_bookkeeping(name: str) -> bool:
     return parts is not None and parts.label.startswith(BOOKKEEPING)
 
 
-def is_shown(name: str) -> bool:
-    """Return False for a note that only names another step of the list."""
-    return f":{BOOKKEEPING}lasting:" not in name
-
-
 def is_error(name: str) -> bool:
     """Return whether the result of a step is the error that ended an execution of a run."""
     parts = run_step_of(name)

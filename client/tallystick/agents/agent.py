@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import datetime, tzinfo
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
@@ -72,6 +72,7 @@ from tallystick.runs import races
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step
 from tallystick.runs.json_conversion import reader
 from tallystick.runs.large_results import looks_like_reference
+from tallystick.runs.lasting import is_unrecorded, marking
 from tallystick.runs.lifecycle import Runs
 from tallystick.runs.limit_block import LimitBlock
 from tallystick.runs.pause import Pause, PauseLeases
@@ -1068,6 +1069,10 @@ class Agent:
             Refused: the change was refused. The step is completed.
             StaleOwner: another client holds the lease.
         """
+        key, call = (self._ref.namespace, self.name, self.branch), None
+        if (scope := CURRENT.get()) is not None and is_unrecorded(scope, key, name):
+            call = await scope.run.replay.check_named_step(scope.caller(), name)
+            name = call.name
         loaded = self._steps.loaded(name)
         if loaded is not None:
             self._arguments.check(name, args, stacklevel=2)
@@ -1080,9 +1085,8 @@ class Agent:
         wanted = None if change is None else StepChange(change, schema_version, expected_seq)
         background, block = self._calls.background, self._fence.renewed_while_blocked
         rules = StepPolicy(on_ambiguous, on_failed, cause, timeout_s, background, self.name, wanted, block)
-        key = (self._ref.namespace, self.name, self.branch, name)
-        async with self._calls.running_steps.hold(key):
-            with self._fence.renewed_in_step(name):
+        async with self._calls.running_steps.hold((*key, name)):
+            with self._fence.renewed_in_step(name), marking(call) if call else nullcontext():
                 result, has_run = await run_step(self._steps, name, effect, args, rules)
         if has_run:
             self._arguments.record(name, args)

@@ -32,7 +32,7 @@ FORMER_CALLS: Final = 4096
 FORMER_BYTES: Final = 32 * 1024 * 1024
 """Maximum size of the arguments of all those combinations together. Each single parameter and field is always tried."""
 
-FORMER_RUNS: Final = 32
+FORMER_RUNS: Final = 128
 """Maximum number of combinations of optional fields that a plain run leaves out to find an open run."""
 
 _Member: TypeAlias = tuple[type | None, str]
@@ -78,7 +78,7 @@ def former_runs(values: object, arguments: JSON, identity: Callable[[JSON], str]
     """Return the identities that a plain run had if a class has gained optional fields, each with those classes."""
     defaults: _Defaults = defaultdict(list)
     _add_fields(values, arguments, defaults)
-    most = min(FORMER_RUNS, 2 * len(defaults))  # Each costs a read. These are the single fields, and the last ones.
+    most = min(FORMER_RUNS, 2 * len(defaults))  # These are the single fields, and the last ones.
     return {identity(arguments): classes for classes in _leaving_out(defaults, most) if classes}
 
 

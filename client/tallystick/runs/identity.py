@@ -27,6 +27,7 @@ from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.losses import SCALARS
 
+RUN: Final = "run::"
 ONCE: Final = "once::"
 """The first part of the names of steps that happen once in an agent's life."""
 
@@ -193,7 +194,7 @@ def run_identity(function: Callable[..., object], arguments: JSON, name: str | N
     Args:
         name: stands for the function, in place of its usual name.
     """
-    return f"run::{digest_of([name or function_name(function), arguments])}:"
+    return f"{RUN}{digest_of([name or function_name(function), arguments])}:"
 
 
 def run_name(identity: str, number: int) -> str:
@@ -272,6 +273,11 @@ def once_name(name: str, values: Sequence[JSON]) -> str:
     texts = [_once_value(name, value) for value in values]
     full = ":".join([f"{ONCE}{name}", *texts])
     return full if len(full) <= _NAME_CHARS else f"{ONCE}{name}::{digest_of([*texts])}"
+
+
+def once_values(name: str) -> list[str]:
+    """Return the values in a result of `once_name`, as they are written there."""
+    return re.findall(":(:?[^:]+)", name.removeprefix(ONCE))
 
 
 def _once_value(name: str, value: JSON) -> str:

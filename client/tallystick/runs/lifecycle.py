@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import itertools
 import logging
+import math
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -28,7 +29,6 @@ from tallystick.runs.former_calls import former_runs, has_classes
 from tallystick.runs.identity import (
     FIRST_RUN,
     NOTE,
-    ONCE,
     call_name,
     call_parts,
     classes_in,
@@ -45,6 +45,7 @@ from tallystick.runs.identity import (
     twin_modules,
     without_partial,
 )
+from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.lease import RunLease
 from tallystick.runs.log import AgentLog, EarlierStep
 from tallystick.runs.notes import OBJECT, Notes
@@ -110,6 +111,7 @@ class Runs:
         self._environment = writer.calls.runtime
         self._one_at_a_time = asyncio.Lock()
         self._scope: Scope | None = None
+        self._has_ended_run = False
 
     @asynccontextmanager
     async def begin(
@@ -171,12 +173,13 @@ class Runs:
                 classes=classes_in([values]),
             )
             if has_log and resume:
-                replay.stored.once_steps = partial(_once_steps, log, lease.start.steps if lease.start else ())
+                await self._load_lasting(replay, log, found, lease.start)
             asking = Asking(self._key, replay, self._environment.unix_ms, lambda _, *asked: self._questions.ask(*asked))
             run = Run(self._key, replay, asking, submit)
             run.given_agent, run.effect_seed = self._agent, self._writer.fence.effect_seed
             await self._load(run, function, found)
             self._scope = scope = Scope(run)
+            self._has_ended_run = False
             call = RunCall(scope)
             try:
                 with watching_threads(), span:
@@ -222,6 +225,7 @@ class Runs:
         releases_lease = lease is not None and self._writer.fence.lease is lease
         if (epoch := await log.end_run(ended_name(name), releases_lease=releases_lease)) and lease is not None:
             lease.was_released(epoch)
+        self._has_ended_run = True
 
     async def _settle(self) -> None:
         """Let the agent's cancelled steps store their ends."""
@@ -309,14 +313,27 @@ class Runs:
     async def _find_former(self, identities: Mapping[str, set[str]]) -> _Found | None:
         """Return the open run that was begun before a class among its arguments gained optional fields, or None."""
         log = AgentLog(self._agent, self._writer)
-        listed = await asyncio.gather(*(log.earlier(each.removesuffix(":")) for each in identities))
-        for (identity, classes), steps in zip(identities.items(), listed, strict=True):
+        used = await log.used_prefixes(list(identities)) if identities else []
+        listed = await asyncio.gather(*(log.earlier(each.removesuffix(":")) for each in used))
+        for identity, steps in zip(used, listed, strict=True):
             name = next_run(identity, min((step.name for step in steps if step.is_completed), default=""))
             earlier = [step for step in steps if step.name.startswith(f"{name}:")]
             begun_seq = min((step.begun_seq for step in earlier if not is_error(step.name)), default=0)
-            if begun_seq and has_classes((await Origins(log).at(begun_seq)).run_classes, classes):
+            if begun_seq and has_classes((await Origins(log).at(begun_seq)).run_classes, identities[identity]):
                 return _Found(name, earlier)
         return None
+
+    async def _load_lasting(
+        self, replay: Replay, log: AgentLog, found: _Found, start: lease_pb2.RunStart | None
+    ) -> None:
+        """A run that seems new may have been interrupted when it had made only lasting steps."""
+        if start and start.has_no_lasting_steps:
+            return
+        if found.earlier or (start.may_have_lasting_steps if start else not self._has_ended_run):
+            ends = [each.begun_unix_ms for each in (start.steps if start else ()) if each.name.endswith(ended_name(""))]
+            first_seq = min((each.begun_seq for each in found.earlier), default=math.inf)
+            calls = await lasting_calls(log, found.name, since_unix_ms=max(ends, default=0), first_seq=first_seq)
+            replay.stored.load_lasting(calls)
 
     async def _load(self, run: Run, function: Callable[..., object], found: _Found) -> None:
         """Load what a run has stored, and say that it is continued."""
@@ -368,12 +385,6 @@ def _found_in(identity: str, steps: Sequence[lease_pb2.RunStep]) -> _Found:
         {step.name: step.result for step in calls if step.result},
         has_begun_end=any(step.name == ended_name(name) for step in steps),
     )
-
-
-async def _once_steps(log: AgentLog, of_lease: Sequence[lease_pb2.RunStep], name: str) -> list[EarlierStep]:
-    """Return the calls that a step has made with `once_per` since the last equal run ended."""
-    ended_seq = max((step.ended_seq for step in of_lease if step.name.endswith(ended_name(""))), default=0)
-    return [step for step in await log.earlier(ONCE + name) if step.begun_seq > ended_seq]
 
 
 def _has_questions(lease: RunLease) -> bool:

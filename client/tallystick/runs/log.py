@@ -15,7 +15,7 @@ anything that belongs to the attempt: its inner calls, and its output in a workf
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal, Protocol, TypeAlias, cast
@@ -25,11 +25,12 @@ from tallystick._model.log import MAIN, Consistency, Operation, OperationKind
 from tallystick._model.step_names import is_bookkeeping
 from tallystick.errors import Compacted, Invalid, NotFound, Reason, Refused, TallystickError
 from tallystick.runs.agent_step import NOT_BEGUN, not_stored, recording_failure
+from tallystick.runs.identity import ONCE
 from tallystick.runs.previews import preview_of
 from tallystick.runs.recorded_arguments import CallArguments
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.step_values import StepError, StepStatus
-from tallystick.runs.steps import LogHasMovedError, StepExtras, StepRequests
+from tallystick.runs.steps import PAGE, LogHasMovedError, StepExtras, StepRequests, name_before
 from tallystick.v1 import step_pb2
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ _NOT_OURS: Final = frozenset({Reason.STEP_CONFLICT, Reason.STEP_NOT_FOUND, Reaso
 """A delayed write under the same lease has changed the step, or the node has ignored `begins`."""
 
 _READ_TOGETHER: Final = 200
+_FIRST_PAGE: Final = 20
 
 Effect: TypeAlias = "Callable[[str], Awaitable[JSON]]"
 """The side effect of a step, with the parameter `effect_key`."""
@@ -112,6 +114,9 @@ class RunLog(Protocol):
 
     async def causes(self, seqs: Sequence[int]) -> dict[int, str]:
         """Return the causes of the entries at these ascending seqs, but for those that retention has removed."""
+
+    async def first_begins(self, first_seq: int, last_seq: int) -> dict[str, int]:
+        """Return, by the names of their steps, where first attempts began in a range of the log."""
 
     async def state(self) -> JSON:
         """Return the agent's state."""
@@ -330,6 +335,47 @@ class AgentLog:
                     entries = self.agent.log(after_seq=seq - 1, limit=last - seq + 1)
                     causes |= {each.seq: each.cause async for each in entries}
         return causes
+
+    async def first_begins(self, first_seq: int, last_seq: int) -> dict[str, int]:
+        """Return, by the names of their steps, where first attempts began in a range of the log."""
+        found: dict[str, int] = {}
+        async for entry in self.agent.log(after_seq=first_seq - 1, limit=last_seq - first_seq + 1):
+            if entry.kind == "step.begun" and isinstance(begin := entry.payload, dict) and begin["attempt"] == 1:
+                found[str(begin["step"])] = entry.seq
+        return found
+
+    async def lasting_steps(self, since_unix_ms: int) -> AsyncGenerator[Sequence[step_pb2.StepInfo]]:
+        """Yield pages of the attempts at steps that outlive their runs, the newest first. No page is empty."""
+        wanted = step_pb2.LastingSteps(since_unix_ms=since_unix_ms)
+        request = step_pb2.ListStepsRequest(lasting=wanted, after=name_before(ONCE), limit=_FIRST_PAGE)
+        while True:
+            page = await self._list(request)
+            # An older node lists the steps with `once_per` by name.
+            steps = [each for each in page.steps if page.is_selected or each.name.startswith(ONCE)]
+            if recent := [each for each in steps if each.begun_unix_ms >= since_unix_ms]:
+                yield recent
+            if not (page.more and steps) or len(steps) < len(page.steps):
+                return
+            request.lasting.before_seq, request.after = steps[-1].begun_seq, steps[-1].name
+            request.limit = min(PAGE, 4 * request.limit)
+
+    async def used_prefixes(self, prefixes: Sequence[str]) -> list[str]:
+        """Return those prefixes that the name of a step has. With an older node, return them all."""
+        page = await self._list(step_pb2.ListStepsRequest(first_with=prefixes, limit=1))
+        return [each for each in prefixes if not page.is_selected or any(at.name.startswith(each) for at in page.steps)]
+
+    async def _list(self, request: step_pb2.ListStepsRequest) -> step_pb2.ListStepsResponse:
+        calls = self._writer.calls
+        request.agent.CopyFrom(self._writer.ref)
+        request.options.CopyFrom(calls.session.read_options(Consistency.SESSION))
+        try:
+            return await calls.read(
+                lambda node: node.steps.ListSteps, request, consistency=Consistency.SESSION, timeout_s=None
+            )
+        except NotFound as error:
+            if error.reason is not Reason.AGENT_NOT_FOUND:
+                raise
+        return step_pb2.ListStepsResponse(is_selected=True)
 
     async def state(self) -> JSON:
         """Return the agent's state, in the schema version of the program."""

@@ -25,7 +25,6 @@ CANCELLED: Final = "cancelled"
 DIVERGED: Final = "diverged"
 KEPT: Final = "kept"
 KEYED: Final = "keyed"
-LASTING: Final = "lasting"
 HELD: Final = "held"
 WINNER: Final = "winner"
 UNSEEN: Final = "unseen"
@@ -51,7 +50,6 @@ _KINDS: Final = {
         DIVERGED,
         KEPT,
         KEYED,
-        LASTING,
         HELD,
         DELAY,
         BEGUN,

@@ -40,9 +40,10 @@ from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.failures import cancels_of_task, is_own_cancel
 from tallystick.runs.former_calls import find_former
-from tallystick.runs.identity import ASK, ONCE, call_name, call_parts, classes_in, stored_label
+from tallystick.runs.identity import ASK, NAMED_STEP, ONCE, call_name, call_parts, classes_in, stored_label
+from tallystick.runs.lasting import marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
-from tallystick.runs.notes import FAILURE, KEPT, KEYED, LASTING, WAIT, Note, Notes
+from tallystick.runs.notes import FAILURE, KEYED, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
 from tallystick.runs.retry import RetryPolicy, mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
@@ -233,8 +234,6 @@ class Replay:
         for note in await self.notes.load(steps):
             if note.kind in (FAILURE, WAIT):
                 self.origins.add(note.value["digest"], note.value["count"], Origin.of(note.value["origin"]), note.seq)
-            elif note.kind == LASTING:
-                self.stored.add_lasting(note)
             elif note.kind == KEYED:
                 self._key_readers.add(note.value["step"])
 
@@ -252,7 +251,11 @@ class Replay:
             if call.has_outcome:
                 return call.result
             try:
-                result = await make(call)
+                if call.once_per is None:
+                    result = await make(call)
+                else:
+                    with marking(call):
+                        result = await make(call)
             except BaseException as error:
                 await self.end(call, error)
                 raise
@@ -282,10 +285,9 @@ class Replay:
                 await control.admit(call)
             if self.has_races and (call.effect or call.name.startswith(ONCE)):
                 record_effect(scope)
-            may_repeat = call.effect and (self.stored.by_name or self.stored.once_steps)
-            if (may_repeat or call.once_per is not None) and not (call.has_outcome or self.stored.get(call.name)):
+            may_repeat = (call.effect or call.once_per is not None) and (self.stored.by_name or self.stored.lasting)
+            if may_repeat and not (call.has_outcome or self.stored.get(call.name)):
                 await self._check_new_effect(call)
-                self.divergence.note_if_lasting(call)
             elif call.given or self.divergence.kept:
                 await self.divergence.check_result_is_own(call)
             if scope.inside and call.name.startswith(self.run_name):
@@ -330,6 +332,22 @@ class Replay:
         finally:
             self._call_ends(call, error)
 
+    async def check_named_step(self, caller: Caller, name: str) -> Call:
+        """Check a call of `agent.step` in a plain run or inside a step. It stores and finds its outcome by itself."""
+        call, divergence = Call(caller, NAMED_STEP, digest_of([NAMED_STEP, name]), name, once_per=()), self.divergence
+        if self.stored.lasting:
+            call.cause = Origin(outer=",".join(each.id for each in caller.scope.chain[1 : 1 + _OUTER_STEPS])).cause
+            divergence.take_kept_name(call)
+            caller.scope.record_call(call.name)
+            divergence.call_is_identified(call)
+            with outside_runs():
+                if self.stored.get(call.name):
+                    await divergence.check_result_is_own(call)
+                elif await divergence.candidates.of(call) and await self.log.find(call.name) is None:
+                    await divergence.check(call)
+                await self.notes.write()
+        return call
+
     def _call_ends(self, call: Call, error: BaseException | None) -> None:
         caller = call.caller
         for each in call.contestants:
@@ -370,9 +388,8 @@ class Replay:
         wait = scope.counts.next(f"{call.digest}:{count}") if call.is_question else 1
         call.name = call.name or call_name(self.run_name, call.label, call.digest, count)
         call.key, call.cause = digest_of([call.digest, count, wait]), origin.cause
-        while (call.effect or call.once_per is not None) and (kept := self.notes.get(KEPT, digest_of(call.name))):
-            call.name = kept.value["stored"]
-            self.divergence.kept[call.name], call.is_kept = kept, True
+        if call.effect or call.once_per is not None:
+            self.divergence.take_kept_name(call)
         scope.record_call(call.name)
         for each in call.contestants:
             each.call_is_identified(call.key, MadeCall(call.digest, count, call.name, call.is_question))
@@ -391,7 +408,9 @@ class Replay:
         if not count and call.contestants:
             count = call.contestants[0].own_count(call.digest)
         if call.given and not count and call.step and call.step.identity:  # Parallel calls come in any order.
-            count = scope.counts.take_first_free(call.digest, call.given, await self.divergence.with_arguments(call))
+            count = scope.counts.take_first_free(
+                call.digest, call.given, await self.divergence.mix_ups.with_arguments(call)
+            )
         return count or scope.counts.next(call.digest)
 
     async def _take_former(self, call: Call) -> bool:

@@ -132,6 +132,8 @@ class Steps:
             Invalid: a name or value breaks a limit.
         """
         check_text(step=name, cause=cause)
+        if (marked := INPUT_DIGEST.get())[0] == name:
+            input_digest = input_digest or marked[1]
         request = step_pb2.BeginStepRequest(name=name, retry_of=retry_of, input_digest=input_digest, cause=cause)
         answer = await self._writer.write(lambda node: node.steps.BeginStep, request, timeout_s, idempotency_key)
         step = await self._load_result(step_of(answer.step), timeout_s)
@@ -502,6 +504,9 @@ class StepRequests:
         self.calls.session.saw(answer.revision if isinstance(answer, step_pb2.TurnResponse) else answer.step.revision)
         return answer
 
+
+INPUT_DIGEST: Final[ContextVar[tuple[str, bytes]]] = ContextVar("tallystick_input_digest", default=("", b""))
+"""The name of the lasting step that a run is making, and the digest with which its attempts begin."""
 
 _EXTRAS: Final[ContextVar[tuple[StepRequests, str, StepExtras] | None]] = ContextVar(
     "tallystick_step_extras", default=None

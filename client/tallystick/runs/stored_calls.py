@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick.errors import Compacted
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import (
     CHILD,
@@ -22,13 +23,11 @@ from tallystick.runs.identity import (
     STEP_LABELS,
     call_parts,
     function_in,
-    once_name,
+    once_values,
     stored_label,
 )
 from tallystick.runs.log import EarlierStep, RunLog
-from tallystick.runs.notes import Note
 from tallystick.runs.scope import Scope
-from tallystick.runs.step_function import StepCall
 
 
 @dataclass(slots=True, eq=False)
@@ -37,8 +36,9 @@ class StoredCall:
 
     Attributes:
         id: the digest of its name, as `Scope.asked` and `Origin.outer` have it.
-        step: None if it was first made in this execution, or is known from a note.
-        lasting, once_per: the label and that option of a step that outlives the run, from its note.
+        step: None if it was first made in this execution.
+        lasting, once_per: the label of a step that outlives the run, and the digest of that option if it is known.
+        may_be_foreign: it is such a step, and nothing says whether this run or another has made it.
     """
 
     name: str
@@ -46,7 +46,8 @@ class StoredCall:
     step: EarlierStep | None = None
     origin: Origin = Origin()  # noqa: RUF009 - it is frozen
     lasting: str = ""
-    once_per: tuple[str, ...] = ()
+    once_per: str = ""
+    may_be_foreign: bool = False
 
     @property
     def label(self) -> str:
@@ -59,7 +60,10 @@ class StoredCall:
     @property
     def is_redefined(self) -> bool:
         """Whether it had `once_per`, and the program has no step of its name with those parameters in that option."""
-        return bool(self.once_per) and ONCE_PER.get(self.lasting) != self.once_per
+        if not self.name.startswith(ONCE):
+            return False
+        now = ONCE_PER.get(self.lasting, ())
+        return digest_of([*now]) != self.once_per if self.once_per else len(now) != len(once_values(self.name))
 
     @property
     def seq(self) -> int:
@@ -73,8 +77,7 @@ class StoredCall:
     @property
     def short_name(self) -> str:
         """Its name without that of the run: `shop.pay:DIGEST:1`."""
-        is_lasting = self.lasting or self.name.startswith(ONCE)
-        return self.name.removeprefix(ONCE) if is_lasting else ":".join(map(str, call_parts(self.name)))
+        return self.name.removeprefix(ONCE) if self.lasting else ":".join(map(str, call_parts(self.name)))
 
 
 class StoredCalls:
@@ -83,17 +86,17 @@ class StoredCalls:
     Attributes:
         by_name: those of earlier executions, and those that this one has made inside steps.
         lasting: by name, the steps that earlier executions have begun and that outlive the run.
-        once_steps: returns the steps with `once_per` and a name that the run may have begun; None if it is new.
+        asked_seq: where the newest of those began that the code has asked for.
     """
 
     def __init__(self, log: RunLog) -> None:
         self.by_name: Final[dict[str, StoredCall]] = {}
-        self.once_steps: Callable[[str], Awaitable[list[EarlierStep]]] | None = None
+        self.asked_seq = 0
         self.lasting: Final[dict[str, StoredCall]] = {}
         self._log = log
         self._lasting_left: list[StoredCall] = []
         self._by_arguments: dict[str, dict[tuple[str, str], dict[int, StoredCall]]] = {}
-        self._once: dict[str, list[StoredCall]] = {}
+        self._first_seqs: dict[str, int] | None = None
         self._earlier: dict[str, list[StoredCall]] = defaultdict(list)
         self._inside: dict[tuple[str, str], dict[StoredCall, None]] = defaultdict(dict)
         self._asked: dict[str, int] = defaultdict(int)
@@ -109,12 +112,12 @@ class StoredCalls:
                 self._earlier[label].append(stored)
         self._labels = {label for label in self._earlier if not label.startswith(CHILD)}
 
-    def add_lasting(self, note: Note) -> None:
-        """Learn a call of `agent.step` or of a step with `once_per`."""
-        name, label, once_per, cause = note.value["call"]
-        self.lasting[name] = StoredCall(name, digest_of(name), lasting=label, once_per=tuple(once_per))
-        self._lasting_left.append(self.lasting[name])
-        self._set_origin(self.lasting[name], Origin.of(cause))
+    def load_lasting(self, calls: Iterable[StoredCall]) -> None:
+        """Learn the calls of `agent.step` and of steps with `once_per`."""
+        for each in calls:
+            self.lasting[each.name] = each
+            self._lasting_left.append(each)
+            self._set_origin(each, each.origin)
 
     def get(self, name: str) -> StoredCall | None:
         """Return the call with a name, if the run has begun it."""
@@ -146,6 +149,7 @@ class StoredCalls:
 
     def was_asked(self, stored: StoredCall) -> None:
         """Wake those who wait in `until_asked`."""
+        self.asked_seq = max(self.asked_seq, stored.seq)
         for event in self._watchers.pop(stored.id, ()):
             event.set()
 
@@ -211,27 +215,25 @@ class StoredCalls:
         await self._with_origins(sorted(unread, key=lambda each: each.step.begun_seq if each.step else 0))
         return [each.name for each in calls if outer_id in each.origin.outer_ids]
 
-    async def made_once(self, scope: Scope, call: StepCall) -> list[StoredCall]:
-        """Return the unasked calls that a step made in this run while it still had `once_per`."""
-        name = call.step.label
-        if self.once_steps is not None and name not in self._once:
-            steps = sorted(await self.once_steps(name), key=lambda step: step.begun_seq)
-            self._once[name] = [StoredCall(step.name, digest_of(step.name), step) for step in steps]
-        calls = [self.lasting.get(each.name, each) for each in self._once.get(name, [])]
-        if calls and not scope.run.workflow:  # A plain run has no stored start, so its calls are known by their values.
-            own = tuple(f"{once_name(name, [each])}:" for each in call.given.values() if each not in (None, ""))
-            calls = [each for each in calls if f"{each.name}:".startswith(own)]
-        return _left(scope.chain[0], calls)
+    async def inside_asked_steps(self, calls: Iterable[StoredCall], scope: Scope) -> set[StoredCall]:
+        """0.3.0 stored no outer steps. Return those of its calls that began during a step that was asked for."""
+        if not (unplaced := [each for each in calls if not (each.origin.effect or each.origin.outer)]):
+            return set()
+        known = [each for each in (*self.by_name.values(), *self.lasting.values()) if each.step]
+        asked = scope.chain[0].asked - {each.id for each in scope.chain}
+        steps = [each.step for each in known if each.step and each.id in asked]
+        if self._first_seqs is None and any(step.attempt > 1 for step in steps):
+            self._first_seqs = await self._read_first_seqs([each for each in known if not each.may_be_foreign])
+        spans = [((self._first_seqs or {}).get(step.name, step.begun_seq), step.ended_seq) for step in steps]
+        return {each for each in unplaced if any(first < each.seq <= (last or each.seq) for first, last in spans)}
 
-    def may_be_inside_asked_step(self, stored: StoredCall, scope: Scope) -> bool:
-        """0.3.0 stored no outer steps. Return whether a call began during a step that this execution has asked for."""
-        own, asked = {each.id for each in scope.chain}, scope.chain[0].asked
-        seq = stored.step.begun_seq if stored.step else 0
-        return any(
-            each.step.begun_seq < seq <= (each.step.ended_seq or seq)
-            for each in self.by_name.values()
-            if each.step and each.id in asked and each.id not in own
-        )
+    async def _read_first_seqs(self, calls: list[StoredCall]) -> dict[str, int]:
+        """Return where the retried steps first began, or 0 if that was before all these calls."""
+        with suppress(Compacted):
+            if retried := [each for each in calls if each.step and each.step.attempt > 1]:
+                seqs = await self._log.first_begins(min(each.seq for each in calls), max(each.seq for each in retried))
+                return {each.name: seqs.get(each.name, 0) for each in retried}
+        return {}
 
     async def _with_origins(self, calls: list[StoredCall]) -> list[StoredCall]:
         by_seq = {each.step.begun_seq: each for each in calls if each.step}

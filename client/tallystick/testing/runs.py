@@ -294,6 +294,9 @@ class _Memory:
     async def causes(self, seqs: Sequence[int]) -> dict[int, str]:  # noqa: ARG002 - as of `RunLog`
         return {}  # A test has no earlier execution.
 
+    async def first_begins(self, first_seq: int, last_seq: int) -> dict[str, int]:  # noqa: ARG002
+        return {}
+
     async def state(self) -> JSON:
         return decode(encode(self._state))
 

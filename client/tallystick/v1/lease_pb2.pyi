@@ -231,6 +231,7 @@ class RunStart(_message.Message):
     HAS_QUESTIONS_FIELD_NUMBER: _builtins.int
     SEQ_FIELD_NUMBER: _builtins.int
     MAY_HAVE_LASTING_STEPS_FIELD_NUMBER: _builtins.int
+    HAS_NO_LASTING_STEPS_FIELD_NUMBER: _builtins.int
     has_all_steps: _builtins.bool
     """false: there are too many, so `steps` is empty and the client lists them"""
     is_pause_asked: _builtins.bool
@@ -243,6 +244,8 @@ class RunStart(_message.Message):
     """The log has steps whose names belong to no run, and its last entry doesn't end a run. So an interrupted run may
     have stored only such steps.
     """
+    has_no_lasting_steps: _builtins.bool
+    """the log has no such step. Older nodes set neither field."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunStep]:
         """The steps with `run_prefix` by name, up to the first one that has ended a run."""
@@ -256,10 +259,11 @@ class RunStart(_message.Message):
         has_questions: _builtins.bool = ...,
         seq: _builtins.int = ...,
         may_have_lasting_steps: _builtins.bool = ...,
+        has_no_lasting_steps: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_all_steps", b"has_all_steps", "has_questions", b"has_questions", "is_pause_asked", b"is_pause_asked", "may_have_lasting_steps", b"may_have_lasting_steps", "seq", b"seq", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_all_steps", b"has_all_steps", "has_no_lasting_steps", b"has_no_lasting_steps", "has_questions", b"has_questions", "is_pause_asked", b"is_pause_asked", "may_have_lasting_steps", b"may_have_lasting_steps", "seq", b"seq", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

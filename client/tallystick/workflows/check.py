@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn, cast
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.leases.lease import ClaimedLease
-from tallystick.runs.identity import CHILD, IN_LOOP, STEP
+from tallystick.runs.identity import CHILD, IN_LOOP, NAMED_STEP, STEP
 from tallystick.runs.log import AgentLog
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
@@ -228,14 +228,21 @@ class _DryExecution(Execution):
         return next((each for each in new if each not in WAITS), new[0] if new and or_wait else "")
 
     async def _unasked(self) -> list[StoredCall]:
-        return await self._replay.divergence.unasked(self._scope)
+        return await self._replay.divergence.candidates.unasked(self._scope)
 
     async def _unasked_effects(self) -> list[StoredCall]:
         divergence, unasked, stored = self._replay.divergence, await self._unasked(), self._replay.stored
-        found = [each for each in unasked if self._is_effect(each) and await divergence.may_have_happened(each)]
+        found = [
+            each for each in filter(self._is_effect, unasked) if await divergence.candidates.may_have_happened(each)
+        ]
+        inner = await stored.inside_asked_steps(
+            [each for each in found if not self._replay.reads_key(each.label)], self._scope
+        )
+        found = [each for each in found if each not in inner]
         for call in self._dry.stopped:
             if call.effect and not stored.get(call.name):
-                found += await divergence.passed_over(call)
+                found += await divergence.candidates.of(call)
+                found += await divergence.mix_ups.displaced(call, if_last=True)
         return list(dict.fromkeys(found + divergence.mixed_up))
 
     def _is_effect(self, stored: StoredCall) -> bool:
@@ -243,7 +250,9 @@ class _DryExecution(Execution):
         new = [each for each in self._dry.stopped if not self._replay.stored.get(each.name)]
         is_passed = any(each.label == label for each in new)
         if stored.lasting:
-            return stored.is_redefined or (is_passed and not origin.in_handler)
+            return stored.is_redefined or (
+                (is_passed or (label == NAMED_STEP and bool(origin.outer))) and not origin.in_handler
+            )
         if origin.identified_by and origin.effect != STEP:  # A tool's agent may have got another name or key.
             return bool(origin.outer) or any(each.step and each.step.step.identified_by == IN_LOOP for each in new)
         if origin.identified_by:
@@ -254,5 +263,4 @@ class _DryExecution(Execution):
         if origin.outer:
             return False
         # 0.3.0 didn't store which calls are effects.
-        is_effect = label in EFFECTS or label in _WRITES or label.startswith(CHILD)
-        return is_effect and not self._replay.stored.may_be_inside_asked_step(stored, self._scope)
+        return label in EFFECTS or label in _WRITES or label.startswith(CHILD)

@@ -87,6 +87,8 @@ class WorkflowControl:
             await self._output.keep_order(call)
         await self._cancellation.admit(call)
         if not call.has_outcome:
+            if call.label in WAITS:
+                call.caller.scope.run.replay.divergence.mix_ups.has_waited = True
             await self._suspension.before_making(call.caller.scope)
 
     @asynccontextmanager

@@ -29,8 +29,9 @@ from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClaimedLease
 from tallystick.leases.watchdog import WORKFLOW
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking
-from tallystick.runs.identity import NAMED_STEP, NOTE, ONCE
-from tallystick.runs.log import AgentLog, EarlierStep
+from tallystick.runs.identity import NAMED_STEP, NOTE
+from tallystick.runs.lasting import lasting_calls
+from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import DIVERGED, Note
 from tallystick.runs.pitfalls import cleaned_up_while_waiting
 from tallystick.runs.previews import error_line
@@ -334,8 +335,11 @@ class Execution:
         self._step_output.attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
         kept = [(step.ended_seq, step.name) for step in earlier if step.is_completed and NOTE not in step.name]
         self._last_kept = max(kept, default=(0, ""))[1]
-        if stored.has_run_before:
-            self._replay.stored.once_steps = self._once_steps
+        self._replay.divergence.was_retried = stored.retries > 0
+        if stored.has_run_before and not stored.has_no_lasting_steps:
+            log, started = self._agent_log, stored.started_unix_ms
+            calls = await lasting_calls(log, self.run.name, since_unix_ms=started, had_turn=not stored.retries)
+            self._replay.stored.load_lasting(calls)
         if earlier:
             await self._agent.steps.load(prefix=f"{self.run.name}:")
             await self._replay.load(earlier)
@@ -344,10 +348,6 @@ class Execution:
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
             await self._forget(failure.get("forget", ()))
             await self.children.retry(failure)
-
-    async def _once_steps(self, name: str) -> list[EarlierStep]:
-        steps = await self._agent_log.earlier(ONCE + name)
-        return [step for step in steps if step.begun_unix_ms >= self._stored.started_unix_ms]
 
     async def _forget(self, names: Collection[str]) -> None:
         await self._replay.notes.forget(self._replay.notes.named(names))
@@ -380,7 +380,8 @@ class Execution:
     async def _call_function(self, scope: Scope) -> object:
         arguments = await self.store.load(self._stored.arguments)
         problem = self._workflow.unknown_arguments(arguments)
-        if problem and self._stored.cancel and not self._replay.stored.by_name:  # There is nothing to clean up.
+        if problem and self._stored.cancel and not (self._replay.stored.by_name or self._replay.stored.lasting):
+            # There is nothing to clean up.
             self.cancellation.is_delivered = True
             raise Cancelled
         await self._delays.leave_to_newer_code(problem)

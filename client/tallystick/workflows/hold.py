@@ -115,7 +115,7 @@ class Hold:
             await self._suspension.steps_have_ended()
             divergence, now_unix_ms = self._run.replay.divergence, await self._waits.now_unix_ms()
             # A decision about a parallel call may have taken one of the stored ones.
-            passed = await divergence.passed_over(call) or passed
+            passed = await divergence.candidates.of(call) or passed
             names = [each.short_name for each in passed]
             note = self._earlier
             if note is not None and self._is_unanswered and note.value["stored"] == names:

@@ -60,10 +60,12 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
         """This node has applied the acquisition, and so all that earlier holders have written."""
         page = self._reads.steps.of_newest_run(target, prefix)
         pause = self._reads.leases.lease(Target(target.namespace, pause_request(target.agent, target.branch)))
+        has_lasting = self._reads.steps.has_lasting(target)
         return lease_pb2.RunStart(
             steps=[] if page.more else [_run_step(record, end) for record, end in page.items],
             has_all_steps=not page.more,
-            may_have_lasting_steps=self._reads.steps.has_lasting(target) and not self._reads.steps.ends_run(target),
+            has_no_lasting_steps=not has_lasting,
+            may_have_lasting_steps=has_lasting and not self._reads.steps.ends_run(target),
             seq=self._reads.steps.last_seq(target),
             is_pause_asked=pause is not None and pause.is_held,
             has_questions=bool(self._reads.agents(target.namespace, prefix_of_questions(target.agent), "", 1).items),

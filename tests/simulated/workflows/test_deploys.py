@@ -11,7 +11,7 @@ import pytest
 
 import tallystick
 from tallystick import Conflict, GiveUp, Invalid, ops
-from tallystick.runs.divergence import Divergence
+from tallystick.runs import candidates
 from tallystick.runs.identity import STEP_LABELS
 from tallystick.testing import eventually
 from tallystick.workflows.hold import HOLD_S
@@ -594,7 +594,7 @@ async def test_a_changed_effect_that_moves_across_a_done_loop_gets_a_warning(clu
 @simulated()
 async def test_changed_effects_are_compared_with_each_stored_one_only_once(cluster, client, caplog, monkeypatch):
     await interrupted(client, lambda _: asyncio.gather(*(pay(order, code.prompt) for order in range(20))))
-    compared, is_alike = [], Divergence._is_alike
-    monkeypatch.setattr(Divergence, "_is_alike", lambda *args: compared.append(1) or is_alike(*args))
+    compared, is_alike = [], candidates._is_alike
+    monkeypatch.setattr(candidates, "_is_alike", lambda *args: compared.append(1) or is_alike(*args))
     await client.agent("a").run(plain)
     assert caplog.text.count("may happen twice") == len(compared) == 20

@@ -1,6 +1,7 @@
 """A call that takes the place of a stored effect is held or reported, and unchanged code raises no alarm."""
 
 import asyncio
+from contextlib import contextmanager, nullcontext
 
 import pytest
 
@@ -15,6 +16,7 @@ from tests.simulated.workflows.test_deploys import (
     bank,
     before_deploy,
     code,
+    dataclass_with,
     deployed,
     finished,
     is_held,
@@ -120,9 +122,12 @@ async def test_a_call_that_was_kept_inside_a_step_counts_as_part_of_that_step(cl
     assert [order for order, *_ in bank] == [7, 8]
 
 
+@pytest.mark.parametrize("is_changed", [False, True])
 @simulated()
-async def test_the_hold_of_a_retried_run_says_that_the_stored_call_handled_an_error(cluster, client):
+async def test_a_retry_after_a_handler_wrote_is_held_only_if_its_way_has_changed(cluster, client, is_changed):
     async def body(agent):
+        await think(is_changed and code.prompt)
+        await think("same")
         try:
             await agent.update({"status": {"new": "done"}[code.prompt]})
         except KeyError:
@@ -135,7 +140,9 @@ async def test_the_hold_of_a_retried_run_says_that_the_stored_call_handled_an_er
         await has_status(run, "failed")
         code.prompt = "new"
         await run.retry()
-        assert "while an error was being handled" in (await is_held(run)).detail
+        await has_status(run, "waiting")
+    assert (await run.info()).is_held == is_changed
+    assert await client.agent("a").get_state() == {"status": "failed" if is_changed else "done"}
 
 
 @simulated()
@@ -168,6 +175,11 @@ async def charge():
     bank.append(7)
 
 
+@tallystick.step
+async def with_named_step(name):
+    await tallystick.current_run().agent.step(name, charge)
+
+
 async def tool_of_renamed_agent(_):
     with open_loop(code.prompt) as loop:
         await loop.call(f"model/{loop.name}", 1, lambda: asyncio.sleep(0), ONE_ATTEMPT)
@@ -180,6 +192,7 @@ async def tool_of_renamed_agent(_):
         lambda _: redefined({"name": "lasting-renamed"})(7, "x"),
         lambda _: redefined({"once_per": ["order", "text"]})(7, "x"),
         lambda agent: agent.step(code.prompt, charge),
+        lambda _: with_named_step(code.prompt),
         tool_of_renamed_agent,
     ],
 )
@@ -259,3 +272,144 @@ async def test_keep_is_withdrawn_if_the_call_was_an_added_one(cluster, client, i
         await run.resolve("repeat")
         assert await run.result(timeout_s=60) == ["fee", "price"]
     assert len(bank) == 2
+
+
+@contextmanager
+def without_origins():
+    """Store calls as 0.3.0 did."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("tallystick.runs.equal_calls.Origin.cause", "")
+        patch.setattr("tallystick.runs.lasting._Mark.packed", lambda _: b"")
+        yield
+
+
+RENAMED = [
+    lambda _: redefined({"name": "lasting-renamed"})(7, "x"),
+    lambda _: redefined({"once_per": ["order", "text"]})(7, "x"),
+    lambda agent: agent.step(code.prompt, charge),
+]
+
+
+@pytest.mark.parametrize("body", [*RENAMED, lambda _: redefined({"once_per": "text"})(7, "x")])
+@simulated()
+async def test_a_renamed_lasting_step_of_an_old_run_is_reported_and_held(cluster, client, body):
+    with without_origins():
+        run = await before_deploy(client, body)
+    assert "may be repeated" in str(await checked(client))
+    await kept(client, run)
+    assert len(bank) == 1
+
+
+async def interrupted_once(agent):
+    await code.body(agent)
+    if code.prompt == "old":
+        raise asyncio.CancelledError  # Like a kill, this stores nothing.
+
+
+@pytest.mark.parametrize(("body", "is_old"), [*((each, False) for each in RENAMED), (RENAMED[0], True)])
+@simulated()
+async def test_a_plain_run_that_has_only_a_lasting_step_warns_of_its_new_name(cluster, client, caplog, body, is_old):
+    code.body = body
+    with without_origins() if is_old else nullcontext(), pytest.raises(asyncio.CancelledError):
+        await client.agent("a").run(interrupted_once)
+    code.prompt = "new"
+    await client.agent("a").run(interrupted_once)
+    assert caplog.text.count("may happen twice") == 1
+
+
+@simulated()
+async def test_nested_named_steps_and_those_of_others_raise_no_alarm(cluster, client, caplog):
+    async def body(agent):
+        await agent.step("outer", lambda: agent.step("inner", charge))
+        for number in range(25 if code.prompt == "old" else 27):
+            await with_named_step(f"item-{number}")
+
+    code.body = body
+    await client.agent("a").run(with_other_step)
+    with pytest.raises(asyncio.CancelledError):
+        await client.agent("a").run(interrupted_once)
+    await client.agent("a").step("outside", charge)
+    code.prompt = "new"
+    await client.agent("a").run(interrupted_once)
+    assert len(bank) == 30 and "twice" not in caplog.text
+
+
+async def with_other_step(agent):
+    await agent.step("other", charge)
+
+
+@simulated()
+async def test_a_lasting_step_costs_no_further_entry_or_listing(cluster, client, called):
+    async def body(agent, order):
+        await redefined({})(order, "x")
+
+    for order in (1, 2):
+        await client.agent("a").run(body, order)
+    assert not called["ListSteps"] and called["BeginStep"] == 2
+    assert len([each async for each in client.agent("a").steps.list()]) == 4
+
+
+@simulated()
+async def test_a_new_plain_run_looks_for_former_ones_with_one_read(cluster, client, called):
+    async def body(agent, order):
+        pass
+
+    for number in (1, 2):
+        await client.agent("a").run(body, dataclass_with(**dict.fromkeys("abcdefgh", 0))(number))
+    assert called["ListSteps"] == 1
+
+
+@pytest.mark.parametrize("options", [{}, {"name": "retried-once", "once_per": "order"}])
+@simulated()
+async def test_an_old_run_may_have_an_effect_inside_a_retried_step(cluster, client, options):
+    errors = [ConnectionError()]
+
+    @tallystick.step(**options)
+    async def flaky(order, *, effect_key):
+        await pay(order, "")
+        if errors:
+            raise errors.pop()
+
+    async def body(agent):
+        await pay(6, "")
+        await flaky(7)
+        await agent.receive()
+        await pay(8, "")
+
+    with without_origins():
+        run = await before_deploy(client, body)
+    assert (await checked(client)).is_unchanged
+    await client.agent("a").send("end")
+    await finished(client, run)
+    assert [order for order, *_ in bank] == [6, 7, 8]
+
+
+@pytest.mark.parametrize("went_on", [False, True])
+@simulated()
+async def test_an_inserted_counted_effect_is_noticed_if_the_arguments_change_too(cluster, client, went_on):
+    async def body(agent):
+        await with_added_fee(lambda order, text: paying(identified_by=())(order, text + code.prompt))
+        if went_on:
+            await think("later")
+
+    run = await before_deploy(client, body)
+    assert repeated(await checked(client)) == ["pay"]
+    if went_on:
+        async with client.worker(deployed, strict=True):
+            assert "was inserted" in (await is_held(run)).detail and len(bank) == 1
+    else:
+        await finished(client, run)
+        assert "was inserted" in (await run.info()).warnings[0]
+
+
+@simulated()
+async def test_counted_effects_may_change_their_arguments_and_continue_after_a_wait(cluster, client):
+    async def body(agent):
+        await paying(identified_by=())(1, code.prompt)
+        await agent.receive()
+        await paying(identified_by=())(2, code.prompt)
+
+    run = await before_deploy(client, body)
+    await client.agent("a").send("end")
+    await finished(client, run)
+    assert len(bank) == 2 and not (await run.info()).warnings

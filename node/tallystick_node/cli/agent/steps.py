@@ -14,7 +14,7 @@ from rich.text import Text
 
 from tallystick import Step, StepStatus
 from tallystick._model import json_records
-from tallystick._model.step_names import RunStep, is_bookkeeping, is_error, is_shown, readable_name, run_step_of
+from tallystick._model.step_names import RunStep, is_bookkeeping, is_error, readable_name, run_step_of
 from tallystick._util.printable import one_line
 from tallystick.runs.identity import ONCE
 from tallystick.runs.step_values import SETTLED, StepError
@@ -66,7 +66,7 @@ async def _write(connection: Connection, name: str, branch: str, status: str | N
         aclosing(client.agent(name, branch=branch).steps.list(results=True)) as steps,
     ):
         async for step in steps:
-            if status in (None, step.status) and is_shown(step.name):
+            if status in (None, step.status):
                 write_json(json_records.step(step), indent=False)
                 limit -= 1
                 if not limit:
@@ -78,7 +78,7 @@ async def _show(connection: Connection, name: str, branch: str, status: str | No
     more = False
     async with connection.open() as client:
         async for step in client.agent(name, branch=branch).steps.list(results=True):
-            if status in (None, step.status) and is_shown(step.name):
+            if status in (None, step.status):
                 more = len(newest) == limit
                 (heapq.heappushpop if more else heapq.heappush)(newest, (step.begun_seq, step))
         ordered = [step for _, step in sorted(newest)]

@@ -13,7 +13,6 @@ from rich.text import Text
 from tallystick import NotFound, RunInfo, RunStatus, Step
 from tallystick._model import json_records
 from tallystick._model.json import clock
-from tallystick._model.step_names import is_shown
 from tallystick._util.printable import one_line
 from tallystick.runs.identity import ONCE
 from tallystick.secrets.escaping import as_written
@@ -116,7 +115,7 @@ async def _steps(agent: Agent, run: RunInfo) -> list[Step]:
     if run.started is not None:
         with suppress(NotFound):  # The agent has no log before its first write.
             own = agent.steps.list(prefix=run.steps_prefix, results=True)
-            steps += [step async for step in own if is_shown(step.name)]
+            steps += [step async for step in own]
             epochs = {step.epoch for step in steps}
             async for step in agent.steps.list(prefix=ONCE, results=True):
                 is_in_turn = run.started <= step.begun <= (run.ended or step.begun)

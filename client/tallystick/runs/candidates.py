@@ -1,0 +1,175 @@
+"""Find the stored calls that a new effect may be repeating.
+
+A stored call is a candidate if all of this holds:
+
+1. The code hasn't asked for it, or has given its result to another call (`mix_ups.py`).
+2. It is of the same kind as the new call, or of a step that the program no longer defines in that way.
+3. It is open: no other call has replaced it, and `done()` can't have skipped it.
+4. It may have happened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from tallystick.runs.equal_calls import Origin, Origins
+from tallystick.runs.identity import ASK, NAMED_STEP, STEP, call_digest, call_parts, once_name, once_values
+from tallystick.runs.log import RunLog
+from tallystick.runs.mix_ups import MixUps
+from tallystick.runs.notes import DIVERGED, KEPT, Notes
+from tallystick.runs.scope import Caller, Scope
+from tallystick.runs.stored_calls import StoredCall, StoredCalls
+
+if TYPE_CHECKING:
+    from tallystick.runs.replay import Call
+
+CANDIDATES: Final = 100
+"""Maximum number of stored calls among which a person can choose for a held run. They are the oldest ones."""
+
+
+class Candidates:
+    """Searches the stored calls of one execution."""
+
+    def __init__(self, stored: StoredCalls, origins: Origins, mix_ups: MixUps, notes: Notes, log: RunLog) -> None:
+        self._stored, self._origins, self._mix_ups, self._notes, self._log = stored, origins, mix_ups, notes, log
+        self._may_have_happened: dict[StoredCall, bool] = {}
+        self._alike: dict[tuple[str, str, int], deque[StoredCall]] = {}
+        self._searching = asyncio.Lock()
+
+    async def of(self, call: Call) -> list[StoredCall]:
+        """Return the candidates for a new call, the oldest first."""
+        scope, kind = call.caller.scope, (call.label, call.cause, call.after_seq)
+        is_shared = not (scope.inside or call.caller.asked)  # The calls of a loop then need only one search.
+
+        def counts(stored: StoredCall) -> bool:
+            return (bool(scope.inside) or stored.is_unasked(scope)) and self._is_open(stored, call)
+
+        replaced = [each for each in self._stored.unasked_lasting(scope) if _replaces(call, each)]
+        lasting = await self._happened(await self._outside_asked_steps(replaced, scope), call)
+        if not call.effect:
+            return list(lasting)[:CANDIDATES]
+        mixed_up = await self._mix_ups.taken_by_others(call) or await self._mix_ups.displaced(call)
+        if taken := await self._happened(mixed_up, call):
+            return list(taken)
+        async with self._searching:
+            if not is_shared or (alike := self._alike.get(kind)) is None:
+                alike = await self._happened(await self._of_same_kind(call), call)
+                if is_shared:
+                    self._alike[kind] = alike
+            renamed = await self._happened(await self._of_undefined_steps(call), call)
+        while alike and not counts(alike[0]):
+            alike.popleft()
+        return list(itertools.islice(filter(counts, itertools.chain(lasting, renamed, alike)), CANDIDATES))
+
+    async def unasked(self, scope: Scope) -> list[StoredCall]:
+        """Return the calls of earlier executions that the run's code has not asked for, and that still count."""
+        stored = self._stored
+        labels = {call_parts(name)[0]: None for name, each in stored.by_name.items() if each.id not in scope.asked}
+        labels.pop(ASK, None)  # No replay asks again whether a step has happened.
+        found = [each for label in labels for each in await stored.unasked(scope, label)]
+        if scope.run.workflow:  # A plain run may skip the lasting steps that are done.
+            own = [each for each in stored.unasked_lasting(scope) if not each.may_be_foreign]
+            found += await self._outside_asked_steps(own, scope)
+        return list(filter(self._is_open, found))
+
+    async def _outside_asked_steps(self, calls: list[StoredCall], scope: Scope) -> list[StoredCall]:
+        inner = await self._stored.inside_asked_steps(calls, scope)
+        return [each for each in calls if each not in inner]
+
+    # The kind
+
+    async def _of_same_kind(self, call: Call) -> list[StoredCall]:
+        scope = call.caller.scope
+        alike = [each for each in await self._stored.unasked(scope, call.label) if _is_alike(each.origin, call)]
+        # A task that has got a later result is past the place at which it could have made the stored call itself.
+        past = [each for each in alike if scope.inside or each.seq < call.after_seq]
+        inner = await self._stored.inside_asked_steps(past, scope)
+        return [each for each in alike if each not in inner]
+
+    async def _of_undefined_steps(self, call: Call) -> list[StoredCall]:
+        if call.effect != STEP:
+            return []
+        scope, own = call.caller.scope, self._stored.with_label(call.label)
+        found = []
+        for label in self._stored.undefined_labels():
+            if own and own[0].seq <= self._stored.with_label(label)[0].seq:
+                continue  # The step had its name before that one was called.
+            if unasked := await self._stored.unasked(scope, label):
+                # 0.3.0 didn't store what is an effect.
+                same = call.step and call_digest(label, scope.inside, call.step.identity)
+                found += [each for each in unasked if each.origin.effect == STEP or call_parts(each.name)[1] == same]
+        return found
+
+    # Whether it is open, and may have happened
+
+    async def _happened(self, calls: list[StoredCall], call: Call) -> deque[StoredCall]:
+        return deque([each for each in calls if self._is_open(each, call) and await self.may_have_happened(each)])
+
+    def _is_open(self, stored: StoredCall, call: Call | None = None) -> bool:
+        """Return False for a stored call that nobody need ask for: it was replaced, or `done()` may have skipped it."""
+        is_replaced = self._notes.get(DIVERGED, stored.id) or self._notes.get(KEPT, stored.id)
+        if is_replaced or not stored.origin.is_skippable:
+            return not is_replaced
+        if call is None:
+            return False
+        origin, callers = stored.origin, (*call.caller.scope.after_done, call.caller)
+        if self._was_moved(stored, callers[0]):
+            return True
+        own = not (origin.made_for or origin.within) or self._is_due(origin, stored, call.caller)
+        return own and any(self._is_due(origin.outermost, stored, each) for each in callers)
+
+    def _was_moved(self, stored: StoredCall, caller: Caller) -> bool:
+        """Return whether a call that followed `done()` now comes before that question, or after another loop."""
+        origin, loops = stored.origin.outermost, self._origins.loops
+        if not (origin.site and origin.made_for) or (stored.origin.outer and origin is stored.origin):
+            return False
+        is_edited = bool(caller.site) and not (origin.is_in_same_code(caller.site) or origin.is_elsewhere(caller.site))
+        if origin.made_for not in loops:
+            return not caller.asked or (is_edited and caller.is_done)
+        is_other_loop = loops[origin.made_for] != loops.get(caller.asked)
+        return is_edited and is_other_loop and self._origins.is_past_item(origin, stored.seq)
+
+    def _is_due(self, origin: Origin, stored: StoredCall, caller: Caller) -> bool:
+        return self._origins.is_still_due(origin, stored.seq, caller.wanted(frozenset()))
+
+    async def may_have_happened(self, stored: StoredCall) -> bool:
+        """Return False for a call that has ended with `GiveUp`."""
+        if stored.step is not None and stored.step.is_completed:
+            return True
+        if stored not in self._may_have_happened or stored.step is None:
+            self._may_have_happened[stored] = await self._log.find(stored.name) is not None
+        return self._may_have_happened[stored]
+
+
+def _is_alike(origin: Origin, call: Call) -> bool:
+    if origin.module in call.twins:
+        return False
+    if call.identified_by and origin.identified_by == call.identified_by:
+        # It wasn't found if the step around it has changed, or the name of the agent whose tool it is.
+        is_moved = origin.outer != Origin.of(call.cause).outer or origin.effect != call.effect
+        return origin.identity == call.identity and is_moved
+    return origin.effect in ("", call.effect)
+
+
+def _replaces(call: Call, lasting: StoredCall) -> bool:
+    """Return whether a new effect may stand for an unasked step that outlives the run."""
+    if lasting.label == NAMED_STEP:
+        return call.label == NAMED_STEP and bool(lasting.origin.in_handler) == (call.caller.handling is not None)
+    if call.once_per is None and call.effect != STEP:
+        return False
+    if lasting.may_be_foreign and set(once_values(lasting.name)).isdisjoint(_values_of(call)):
+        return False
+    if lasting.label != call.label:
+        return lasting.is_undefined
+    may_be_redefined = not (lasting.once_per or lasting.may_be_foreign)  # 0.3.0 didn't store the option.
+    return call.once_per is None or lasting.is_redefined or may_be_redefined
+
+
+def _values_of(call: Call) -> list[str]:
+    """Return the arguments of a step as they would stand in a name with `once_per`."""
+    if call.step is None:
+        return once_values(call.name)
+    return [once_values(once_name("", [each]))[0] for each in call.step.given.values() if each not in (None, "")]

@@ -1,0 +1,74 @@
+"""Notice that a call has got the stored result of another, because `identified_by` makes them equal.
+
+Equal calls are counted, so an inserted one takes the result of the next, and the last one is made again. The digest of
+all arguments, which is stored with each call, shows that.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import TYPE_CHECKING, Final
+
+from tallystick.runs.equal_calls import Origins
+from tallystick.runs.identity import call_name
+from tallystick.runs.scope import Scope
+from tallystick.runs.stored_calls import StoredCall, StoredCalls
+
+if TYPE_CHECKING:
+    from tallystick.runs.replay import Call
+
+_COMPARED: Final = 100
+
+
+class MixUps:
+    """Compares the equal calls of one execution with the stored ones.
+
+    Attributes:
+        asked_with: for each stored call that was asked for, `Call.given` of the call that got it.
+        has_waited: the code has reached a wait that has no outcome, so it is as far as earlier executions got.
+    """
+
+    def __init__(self, stored: StoredCalls, origins: Origins) -> None:
+        self.asked_with: Final[dict[StoredCall, str]] = {}
+        self.has_waited = False
+        self._stored, self._origins = stored, origins
+        self._highest_counts: dict[tuple[Scope, str], int] = {}
+
+    async def with_arguments(self, call: Call) -> dict[int, StoredCall]:
+        """If `identified_by` makes several calls equal, return the stored ones that had all arguments of this one."""
+        is_one_of_several = call.given and self._origins.has_count(call.digest, 1 if call.count > 1 else 2)
+        return await self._stored.with_arguments(call.label, call.digest, call.given) if is_one_of_several else {}
+
+    async def taken_by_others(self, call: Call) -> list[StoredCall]:
+        """Return those of them whose results have gone to calls with other arguments."""
+        exact = await self.with_arguments(call)
+        newest = () if call.count in exact else itertools.islice(reversed(exact.values()), _COMPARED)
+        return [each for each in newest if self.asked_with.get(each, call.given) != call.given][::-1]
+
+    async def shown_by(self, call: Call) -> StoredCall | None:
+        """For a call that is stored, return a stored call that turns out to have gone to the wrong one."""
+        key, stored = (call.caller.scope, call.digest), self._stored.get(call.name)
+        if call.count in await self.with_arguments(call):
+            self._highest_counts[key] = call.count
+            return None
+        if taken := await self.taken_by_others(call):
+            return taken[0]
+        return stored if stored and stored.origin.given and self._highest_counts.get(key, 0) > call.count else None
+
+    async def displaced(self, call: Call, *, if_last: bool = False) -> list[StoredCall]:
+        """Return the equal call before a new one, if it has changed and the run once went on without the new one.
+
+        Args:
+            if_last: also return it if nothing was stored after it. The run may then just have been interrupted there.
+        """
+        scope, stored = call.caller.scope, self._stored
+        if self.has_waited or not call.given:
+            return []
+        before = stored.get(call_name(scope.run.name, call.label, call.digest, call.count - 1))
+        if before is None or before.step is None or before not in self.asked_with:
+            return []
+        await self.with_arguments(call)  # This reads its origin.
+        if before.origin.given in ("", self.asked_with[before]):
+            return []
+        went_on = any(each.seq > stored.asked_seq for each in await stored.unasked_after(scope, before.name))
+        return [before] if went_on or (if_last and stored.asked_seq == before.seq) else []
