@@ -71,7 +71,7 @@ class Since(enum.IntEnum):
     EXPECTED_HASHES = 8
     """An append or a checkpoint can require the hash of the last mutation."""
     LIVE_WORKERS = 8
-    """Nodes tell each other which workers are connected to them."""
+    """Nodes ask each other which workers are connected to them."""
     RUN_EDITS = 8
     """Workflows edit contexts, and no node converts such an edit after a compaction."""
     IDLE_AGENTS = 8

@@ -79,6 +79,7 @@ def queries() -> Iterator[str]:
         for target in panel["targets"]:
             query = target["expr"].removesuffix(" or vector(0)")
             yield query.replace("$job", "tallystick").replace("$__rate_interval", "1m")
+    yield from (each.replace('="shop"', '!=""') for each in re.findall(r"```text\n(sum.*?)```", PAGE, re.DOTALL))
     yield from set(re.findall(r"tallystick_\w+", json.dumps(DASHBOARD["templating"])))
     for name in re.findall(r"`(tallystick_\w+)`", PAGE):
         yield f"{name} or {name}_count"
@@ -92,10 +93,9 @@ async def test_every_query_has_data_and_real_faults_meet_their_rules(tmp_path: P
     flags["c"].append(f"--disk-reserve-bytes={1 << 50}")
     with prometheus(certs, server, list(http.values())):
         async with Cluster(tmp_path / "nodes", certs=certs, node_flags=flags, contexts=False) as cluster:
-            async with cluster.connect(timeout_s=WITHIN_S) as client:
-                await client.agent("waits").start("unserved")
-            await wait_for_series(server, RULES["TallystickNoWorker"])
-            for query in queries():
+            # These need a run, which cannot be started while the node with the full disk may be the leader.
+            of_workflows = {each for each in queries() if re.search(r"tallystick_(\w+_run(s|_seconds)|workers)", each)}
+            for query in set(queries()) - of_workflows:
                 await wait_for_series(server, query)
             await wait_for_series(server, "count(tallystick_has_leader == 1) == 3")
             await wait_for_series(server, "tallystick_journal_sync_seconds_count > 0")
@@ -112,7 +112,10 @@ async def test_every_query_has_data_and_real_faults_meet_their_rules(tmp_path: P
             cluster.kill("c")
             async with cluster.connect(timeout_s=WITHIN_S) as client:
                 await client.agent("x").record("without-c")
+                await client.agent("waits").start("unserved")
             for alert in ("NodeDown", "MemberUnreachable", "ReplicationLag"):
                 await wait_for_series(server, RULES[f"Tallystick{alert}"].replace("offset 1m", "offset 1s"))
+            for query in (*of_workflows, RULES["TallystickNoWorker"]):
+                await wait_for_series(server, query)
             cluster.kill("b")
             await wait_for_series(server, RULES["TallystickNoLeader"])

@@ -77,6 +77,7 @@ RUN: Final = frozenset(
         "restore",
         "run",
         "schedule",
+        "worker",
     }
 )
 CLIENT_VARIABLES: Final = frozenset({"TALLYSTICK_ENDPOINTS", "TALLYSTICK_NAMESPACE"})

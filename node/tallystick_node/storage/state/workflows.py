@@ -402,7 +402,7 @@ class SqlWorkflowTables:
 
     def note_end(self, run: RunRecord, status: RunStatus) -> None:
         name = run.namespace, run.workflow
-        self.ends[name] = self.ends.pop(name, None) or Counter()
+        self.ends[name] = self.ends.pop(name, Counter())
         self.ends[name][status] += 1
         if len(self.ends) > COUNTED_WORKFLOWS:
             del self.ends[next(iter(self.ends))]
