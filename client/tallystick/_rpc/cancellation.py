@@ -90,7 +90,7 @@ async def cancel_and_wait(task: asyncio.Task[None]) -> None:
         task.result()
 
 
-async def cancel_all(tasks: Sequence[asyncio.Task[None]]) -> None:
+async def cancel_all(tasks: Sequence[asyncio.Task[object]]) -> None:
     """Do the same for several tasks. All are cancelled, even if the caller is cancelled while it waits."""
     for task in tasks:
         task.cancel()

@@ -76,6 +76,7 @@ from tallystick.runs.lasting import is_unrecorded, marking
 from tallystick.runs.lifecycle import Runs
 from tallystick.runs.limit_block import LimitBlock
 from tallystick.runs.pause import Pause, PauseLeases
+from tallystick.runs.pitfalls import used_outbox_in_workflow
 from tallystick.runs.questions import Questions
 from tallystick.runs.scope import CURRENT, record_use
 from tallystick.runs.step_function import check_not_generator, is_async
@@ -748,6 +749,8 @@ class Agent:
                 waits for them.
             assume_new: if the file is new and no majority answers, start with the state `{}` instead of failing.
         """
+        if execution := current_execution():
+            used_outbox_in_workflow(execution.run.workflow)
         return Outbox(
             self._log_client(),
             path,

@@ -51,6 +51,8 @@ from tallystick.contexts.views.text import TextView
 from tallystick.contexts.views.views import Views
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Compacted, Invalid, Unavailable
+from tallystick.runs.current import CURRENT
+from tallystick.runs.pitfalls import edited_context_in_workflow
 from tallystick.workflows.claim_table import claims_agent
 from tallystick.workflows.store import WorkflowStore
 
@@ -98,7 +100,7 @@ class Context:
             store=store,
             unix_ms=calls.runtime.unix_ms,
             on_changes=self._audience.notify,
-            check_edit=self._audience.check_edit,
+            check_edit=self._check_edit,
         )
         self._link = SyncLink(calls, contexts, writers, origin, self._state, store)
         self._delivery = Delivery(self.name, self._state, store, self._link.status, self._link.seek_majority)
@@ -497,6 +499,11 @@ class Context:
 
     def _make_claims(self, root: str) -> Claims:
         return _open_claims(self._calls, self._origin.ref.namespace, self._origin.actor, self.guid, root, self._holder)
+
+    def _check_edit(self) -> None:
+        self._audience.check_edit()
+        if (scope := CURRENT.get()) and scope.run.workflow and not (scope.inside or scope.run.has_ended):
+            edited_context_in_workflow(scope.run.workflow)
 
     def _watch(self) -> None:
         set_all_root_types(self.doc)

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from contextlib import AbstractContextManager, closing
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON, decode
@@ -49,8 +49,8 @@ class RunReplica:
             request = context_pb2.ReadForRunRequest(
                 context=self._ref, guid=self.info.guid, epoch=self.info.epoch, state_vector=self._doc.get_state()
             )
-            answer = await self._calls.read(
-                lambda node: partial(self._download, node),
+            answer: context_pb2.PullResponse = await self._calls.read(
+                lambda node: cast("Any", partial(self._download, node)),
                 request,
                 consistency=Consistency.LINEARIZABLE,
                 timeout_s=timeout_s,

@@ -44,6 +44,30 @@ def used_other_agent_in_workflow(workflow: str) -> None:
     )
 
 
+def edited_context_in_workflow(workflow: str) -> None:
+    """The code of a workflow edits an open context."""
+    warn_once(
+        f"workflow {workflow} edits a shared context outside a step. It does that again after each long wait or "
+        "crash, so it may add the same thing twice. Use agent.edit_context, which makes an edit once"
+    )
+
+
+def used_outbox_in_workflow(workflow: str) -> None:
+    """A workflow or one of its steps opens an outbox."""
+    warn_once(
+        f"workflow {workflow} uses an outbox. A crash or a partition repeats the step or the code around it, which "
+        "then appends its entries twice. Return them from the step, and write them with agent.append outside it"
+    )
+
+
+def released_by_suspension(workflow: str, what: str, remedy: str) -> None:
+    """A suspension has ended a block that held a lease or a claim."""
+    warn_once(
+        f"workflow {workflow} was suspended while it held {what}. That released it, so others can take it while the "
+        f"run waits. {remedy}"
+    )
+
+
 def call_was_cancelled(label: str) -> None:
     """The run's code has cancelled a call, and continues."""
     warn_once(

@@ -33,7 +33,7 @@ from tallystick.runs.identity import NAMED_STEP, NOTE
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import DIVERGED, Note
-from tallystick.runs.pitfalls import cleaned_up_while_waiting
+from tallystick.runs.pitfalls import cleaned_up_while_waiting, released_by_suspension
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import Question
 from tallystick.runs.replay import Call, Replay
@@ -484,6 +484,7 @@ class Execution:
         async with self.gate.write():
             await self._lease.ended_by(self.store.write(lambda stub: stub.SuspendRun, request))
         self._writer.token = ""
+        self._writer.on_release = partial(released_by_suspension, self._workflow.name)
 
     @asynccontextmanager
     async def _storing_question(self, question: Question) -> AsyncGenerator[None]:

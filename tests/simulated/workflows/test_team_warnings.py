@@ -1,0 +1,60 @@
+"""What a replay or a suspension makes unsafe for a team gives a warning that says what to do."""
+
+from __future__ import annotations
+
+import pytest
+
+import tallystick
+from tallystick.runs import pitfalls
+from tests.simulated.workflows.harness import simulated
+
+pytestmark = pytest.mark.slow
+
+
+async def hold_lease(agent, _folder):
+    async with agent.client.agent("lock").lease():
+        await agent.sleep(5)
+
+
+async def hold_claim(agent, _folder):
+    await agent.edit_context("plan", lambda plan: plan.board("tasks").add("t1"))
+    async with agent.client.context("plan") as plan, await plan.board("tasks").claim("t1"):
+        await agent.sleep(5)
+
+
+async def edit_open_context(agent, _folder):
+    async with agent.client.context("plan") as plan:
+        plan.counter("dollars").add(5)
+
+
+async def open_outbox(agent, folder):
+    async with agent.outbox(f"{folder}/outbox"):
+        pass
+
+
+@tallystick.workflow
+async def do(agent, what, in_step, folder):
+    async def teamwork():
+        await globals()[what](agent, folder)
+
+    await (tallystick.step(teamwork) if in_step else teamwork)()
+
+
+@pytest.mark.parametrize(
+    ("what", "in_step", "warning"),
+    [
+        ("hold_lease", False, "Hold the lease within one step"),
+        ("hold_lease", True, ""),
+        ("hold_claim", False, "Use agent.claim"),
+        ("hold_claim", True, ""),
+        ("edit_open_context", False, "Use agent.edit_context"),
+        ("edit_open_context", True, ""),
+        ("open_outbox", True, "uses an outbox"),
+    ],
+)
+@simulated(contexts=True)
+async def test_only_unsafe_uses_give_a_warning(cluster, client, caplog, tmp_path, what, in_step, warning):
+    pitfalls.warn_once.cache_clear()
+    await client.agent("ann").run(do, what, in_step, str(tmp_path))
+    said = " ".join(each.message for each in caplog.records if each.name == pitfalls.__name__)
+    assert warning in said if warning else not said
