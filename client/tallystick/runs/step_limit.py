@@ -25,7 +25,8 @@ class StepLimit:
 
     def problem(self, parameters: Collection[str]) -> str | None:
         """Return what is wrong with the options, to follow the name of the step; None if they are valid."""
-        if not isinstance(self.limit, Limit):
+        given: object = self.limit
+        if not isinstance(given, Limit):
             return "needs one tallystick.Limit as its limit"
         if self.units is not None and self.limit.rate is None:
             return "has limit_units, but its limit has no rate that would count them"

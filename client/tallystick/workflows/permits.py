@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import Final
 
-from tallystick._model.json import check_text
+from tallystick._model.json import check_text, to_time
 from tallystick._model.limit import Limit, PermitInfo
 from tallystick._model.step_names import readable_name
 from tallystick.runs.limit_block import BLOCK
@@ -18,7 +18,7 @@ from tallystick.v1 import permit_pb2 as pb
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension, Wait
-from tallystick.workflows.values import Suspended, to_time
+from tallystick.workflows.values import Suspended
 from tallystick.workflows.waits import Waits
 
 _PATIENCE_PER_CALL_S: Final = 0.005
