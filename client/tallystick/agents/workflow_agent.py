@@ -14,6 +14,7 @@ from tallystick._util.signatures import annotation
 from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid, Reason, Refused
 from tallystick.runs.agent_step import Effect
+from tallystick.runs.former_calls import Values
 from tallystick.runs.json_conversion import from_json
 from tallystick.runs.log import AgentLog
 from tallystick.runs.scope import CURRENT, Scope
@@ -131,10 +132,13 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
                     return None  # The interrupted save was applied, with the state as it was upcast then.
                 raise
 
-        identity = to_json([args, {name: value for name, value in options.items() if name != "timeout_s"}])
+        given = [args, {name: value for name, value in options.items() if name != "timeout_s"}]
+        values = Values(given, identity := to_json(given), is_sent=False)
         return from_json(
             _result_type(write),
-            await found[0].run.record(found[1], label, identity, once, target=agent.name, digest=matched),
+            await found[0].run.record(
+                found[1], label, identity, once, target=agent.name, digest=matched, values=values
+            ),
         )
 
     return recorded

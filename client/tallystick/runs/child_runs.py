@@ -17,7 +17,8 @@ from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs import pitfalls
-from tallystick.runs.identity import CHILD, function_name, without_partial
+from tallystick.runs.former_calls import Values
+from tallystick.runs.identity import CHILD, function_name, run_identity, without_partial
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
@@ -31,16 +32,19 @@ class ChildCall:
     Args:
         scope: that of the calling code.
         agent: namespace, name and branch of the child.
-        identity: stands for the child's function and arguments.
+        values: the child's arguments.
     """
 
-    def __init__(self, scope: Scope, agent: tuple[str, str, str], function: Callable[..., object], identity: str):
+    def __init__(self, scope: Scope, agent: tuple[str, str, str], function: Callable[..., object], values: Values):
+        def digest_now() -> str:
+            return digest_of([scope.inside, list(agent), run_identity(function, values.json)])
+
         self._parent: Final = scope.run
         self._function = function
         self._has_ended = False
         self._is_holding = False
         self._types = Types(without_partial(function))
-        self._call = Call(scope.caller(), CHILD + agent[1], digest_of([scope.inside, list(agent), identity]))
+        self._call = Call(scope.caller(), CHILD + agent[1], digest_now(), values=values, digest_now=digest_now)
         self._call.effect = digest_of([*agent, function_name(function)])
 
     async def recall(self) -> tuple[str, object] | None:

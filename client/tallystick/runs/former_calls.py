@@ -1,4 +1,4 @@
-"""Find a call that was stored before its step gained an optional parameter, an optional field or `identified_by`.
+"""Find a call that was stored before it gained an optional parameter, an optional field or `identified_by`.
 
 Only a digest of the arguments is stored. So the parameters and fields that have their defaults are left out, the
 likeliest first, until the digest is that of a stored call. A match proves that the stored call lacked just these,
@@ -11,9 +11,10 @@ import asyncio
 import dataclasses
 import itertools
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping
+from contextlib import closing, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from tallystick._model.conversion import argument_json
 from tallystick._model.json import JSON, encode
@@ -42,26 +43,39 @@ _Defaults: TypeAlias = dict[_Member, list[dict[str, JSON]]]
 """The JSON objects in which each member has its default."""
 
 
+class Values(NamedTuple):
+    """The objects in a call that is no step, such as a message or the arguments of a child.
+
+    Attributes:
+        json: what stands for them in the call's identity. The search changes it for a moment.
+        is_sent: the call sends this very JSON, so it can repeat an unfinished former call without the new fields.
+    """
+
+    objects: object
+    json: JSON
+    is_sent: bool = True
+
+
 async def find_former(call: Call, run: str, stored: StoredCalls, origins: Origins) -> StoredCall | None:
-    """Return the first call that earlier code stored for the call of a step, and that nobody has asked for yet."""
-    step_call, scope = call.step, call.caller.scope
+    """Return the first call that earlier code stored for this one, and that nobody has asked for yet."""
+    scope = call.caller.scope
     # After `done()` the counts say nothing about the order, so a former call comes first.
     is_stored = not scope.asked_done and call_name(run, call.label, call.digest, call.count) in stored.by_name
-    if (
-        step_call is None
-        or is_stored
-        or not (stored.may_have_unasked(scope, call.label) and _may_have_changed(step_call))
-    ):
+    if is_stored or not (stored.may_have_unasked(scope, call.label) and _may_have_changed(call)):
         return None
     if not (unasked := await stored.unasked(scope, call.label)):
         return None
     others = {call_parts(each.name)[1] for each in unasked} - {call.digest}
-    if not (others and (digests := _former_digests(step_call, call.label, scope.inside, others))):
+    if not (others and (digests := _former_digests(call, others))):
         return None
     await asyncio.sleep(0)  # A parallel call with just those arguments has the better right.
     wanted, unasked = call.caller.wanted(call.twins), await stored.unasked(scope, call.label)
     fitting = [each for each in unasked if call_parts(each.name)[1] in digests and wanted.fits(each.origin)]
-    fitting = [each for each in fitting if has_classes(each.origin.classes, digests[call_parts(each.name)[1]])]
+    fitting = [
+        each for each in fitting if has_classes(each.origin.classes, _classes(digests[call_parts(each.name)[1]]))
+    ]
+    if call.values and not call.values.is_sent:  # Its key must not be used with other content.
+        fitting = [each for each in fitting if each.step and each.step.is_completed]
     fitting.sort(key=lambda each: (each.origin.made_for != wanted.asked, each.seq))
     for digest in dict.fromkeys(call_parts(each.name)[1] for each in fitting):
         counts = {call_parts(each.name)[2]: each for each in fitting if call_parts(each.name)[1] == digest}
@@ -70,16 +84,17 @@ async def find_former(call: Call, run: str, stored: StoredCalls, origins: Origin
         else:
             scope.counts.take_if_free(digest, count := min(counts))
         if count in counts:
+            if call.values and call.values.is_sent:
+                _remove(digests[digest])
             return counts[count]
     return None
 
 
 def former_runs(values: object, arguments: JSON, identity: Callable[[JSON], str]) -> dict[str, set[str]]:
     """Return the identities that a plain run had if a class has gained optional fields, each with those classes."""
-    defaults: _Defaults = defaultdict(list)
-    _add_fields(values, arguments, defaults)
+    defaults = _field_defaults(values, arguments)
     most = min(FORMER_RUNS, 2 * len(defaults))  # These are the single fields, and the last ones.
-    return {identity(arguments): classes for classes in _leaving_out(defaults, most) if classes}
+    return {identity(arguments): _classes(left_out) for left_out in _leaving_out(defaults, most) if left_out}
 
 
 def has_classes(stored: str, changed: set[str]) -> bool:
@@ -87,32 +102,59 @@ def has_classes(stored: str, changed: set[str]) -> bool:
     return not stored or changed <= set(stored.split(","))
 
 
-def _may_have_changed(call: StepCall) -> bool:
-    return call.step.identified_by is not None or bool(_defaults(call, call.given))
+def _may_have_changed(call: Call) -> bool:
+    if call.step:
+        return call.step.step.identified_by is not None or bool(_defaults(call.step, call.step.given))
+    return bool(call.values and _field_defaults(call.values.objects, call.values.json))
 
 
-def _former_digests(call: StepCall, label: str, inside: str, stored: Collection[str]) -> dict[str, set[str]]:
-    """Return those of the stored digests that this call had in earlier code, each with the classes that changed."""
-    found: dict[str, set[str]] = {}
-    for names in dict.fromkeys([call.step.identified_by, None]):
-        arguments = call.step.as_json(call.arguments, names)  # a copy, which is changed below
-        defaults = _defaults(call, arguments)
+def _former_digests(call: Call, stored: Collection[str]) -> dict[str, _Defaults]:
+    """Return those of the stored digests that this call had in earlier code, each with what it lacked then."""
+    found: dict[str, _Defaults] = {}
+    for arguments, defaults, digest_now in _forms(call):
         most = max(1 + len(defaults), min(FORMER_CALLS, FORMER_BYTES // len(encode(arguments))))
-        for classes in _leaving_out(defaults, most):
-            if (digest := call_digest(label, inside, arguments)) in stored:
-                found.setdefault(digest, classes)
-                if len(found) == len(stored):
-                    return found
+        with closing(_leaving_out(defaults, most)) as combinations:
+            for left_out in combinations:
+                if (digest := digest_now()) in stored:
+                    found.setdefault(digest, left_out)
+                    if len(found) == len(stored):
+                        return found
     return found
 
 
-def _leaving_out(defaults: _Defaults, most: int) -> Iterator[set[str]]:
-    """Remove one combination after another from the JSON objects, and yield the marks of its classes meanwhile."""
+def _forms(call: Call) -> Iterator[tuple[JSON, _Defaults, Callable[[], str]]]:
+    """Yield each JSON that may have identified a call, with its defaults and a function for its digest."""
+    if step_call := call.step:
+        for names in dict.fromkeys([step_call.step.identified_by, None]):
+            arguments = step_call.step.as_json(step_call.arguments, names)
+            digest_now = partial(call_digest, call.label, call.caller.scope.inside, arguments)
+            yield arguments, _defaults(step_call, arguments), digest_now
+    elif call.values and call.digest_now:
+        yield call.values.json, _field_defaults(call.values.objects, call.values.json), call.digest_now
+
+
+def _leaving_out(defaults: _Defaults, most: int) -> Generator[_Defaults]:
+    """Remove one combination after another from the JSON objects, and yield it meanwhile."""
     for members in itertools.islice(_combinations(list(defaults)), most):
-        removed = [(each, key, each.pop(key)) for kind, key in members for each in defaults[kind, key]]
-        yield {class_mark(kind) for kind, _ in members if kind}
-        for each, key, value in removed:
-            each[key] = value
+        left_out = {member: defaults[member] for member in members}
+        copies = [(each, dict(each)) for objects in left_out.values() for each in objects]
+        try:
+            _remove(left_out)
+            yield left_out
+        finally:
+            for each, copy in copies:  # The nodes compare the text, so the order of the keys must stay.
+                each.clear()
+                each.update(copy)
+
+
+def _remove(left_out: _Defaults) -> None:
+    for (_, key), objects in left_out.items():
+        for each in objects:
+            del each[key]
+
+
+def _classes(left_out: _Defaults) -> set[str]:
+    return {class_mark(kind) for kind, _ in left_out if kind}
 
 
 def _combinations(members: list[_Member]) -> Iterator[tuple[_Member, ...]]:
@@ -132,6 +174,12 @@ def _defaults(call: StepCall, arguments: dict[str, JSON]) -> _Defaults:
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         if not converted if is_variadic else _is_default(converted, parameter.default):
             defaults[None, name].append(arguments)
+    return defaults
+
+
+def _field_defaults(value: object, converted: JSON) -> _Defaults:
+    defaults: _Defaults = defaultdict(list)
+    _add_fields(value, converted, defaults)
     return defaults
 
 

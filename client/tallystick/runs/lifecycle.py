@@ -25,7 +25,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.child_runs import ChildCall
 from tallystick.runs.equal_calls import Origins
-from tallystick.runs.former_calls import former_runs, has_classes
+from tallystick.runs.former_calls import Values, former_runs, has_classes
 from tallystick.runs.identity import (
     FIRST_RUN,
     NOTE,
@@ -139,8 +139,9 @@ class Runs:
         lease = RunLease(self._writer, ttl_s)
         arguments = run_arguments(function, args, kwargs)
         identity = run_identity(function, arguments)
-        caller = CURRENT.get()
-        child = None if caller is None or caller.run.has_ended else ChildCall(caller, self._key, function, identity)
+        values, child = run_values(function, args, kwargs), None
+        if (caller := CURRENT.get()) is not None and not caller.run.has_ended:
+            child = ChildCall(caller, self._key, function, Values(values, arguments, is_sent=False))
         if child is not None and (kept := await child.recall()) is not None:
             try:
                 await self._end_if_open(kept[0], lease)
@@ -150,7 +151,7 @@ class Runs:
             return
         lease.prefix = identity
         async with nullcontext() if child is None else child.making(), self._holding(lease) as gate:
-            found, values = await self._find(function, arguments, lease), run_values(function, args, kwargs)
+            found = await self._find(function, arguments, lease)
             has_log = lease.start is None or lease.start.seq > 0
             if has_log and not found.earlier and found.name == run_name(identity, FIRST_RUN):
                 found = (

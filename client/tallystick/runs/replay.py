@@ -39,8 +39,8 @@ from tallystick.runs.contestants import Contestant, MadeCall, contestants_in, re
 from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.failures import cancels_of_task, is_own_cancel
-from tallystick.runs.former_calls import find_former
-from tallystick.runs.identity import ASK, NAMED_STEP, ONCE, call_name, call_parts, classes_in, stored_label
+from tallystick.runs.former_calls import Values, find_former
+from tallystick.runs.identity import ASK, CHILD, NAMED_STEP, ONCE, call_name, call_parts, classes_in, stored_label
 from tallystick.runs.lasting import marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
 from tallystick.runs.notes import FAILURE, KEYED, WAIT, Note, Notes
@@ -75,6 +75,7 @@ class Call:
         is_poll: it only looks whether a question has an answer.
         module, twins: the module of its function, and others that have a function of the same stored name.
         step: the function and the arguments of a step without `once_per`.
+        values, digest_now: the objects in another call, and its digest for their JSON as that is now.
         effect: "" if the call may be repeated with other arguments. Otherwise it stands for what the call acts on.
         identified_by, identity: for an effect with that option, the digests of its parameters and of their values.
         given: for a step with `identified_by`, the digest of all its arguments that are JSON.
@@ -102,6 +103,8 @@ class Call:
     module: str = ""
     twins: frozenset[str] = frozenset()
     step: StepCall | None = None
+    values: Values | None = None
+    digest_now: Callable[[], str] | None = None
     effect: str = ""
     identified_by: str = ""
     identity: str = ""
@@ -379,6 +382,8 @@ class Replay:
             outer_done = f"{step.made_for}/{step.site}/{step.within}"
         if call.step and not {dict, list}.isdisjoint(map(type, call.step.given.values())):
             classes = classes_in(call.step.arguments[name] for name in call.step.identity)
+        elif call.values and (call.values.is_sent or call.label.startswith(CHILD)):
+            classes = classes_in([call.values.objects])
         place = caller.made_for, site, call.module, self._module, caller.within, outer
         effect = call.effect, call.identified_by, call.identity, outer_done
         in_handler = "1" if call.effect and caller.handling is not None else ""

@@ -20,6 +20,7 @@ from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
+from tallystick.runs.former_calls import Values
 from tallystick.runs.identity import (
     IN_LOOP,
     STEP,
@@ -254,6 +255,7 @@ class Run:
         *,
         target: JSON = None,
         digest: str = "",
+        values: Values | None = None,
     ) -> JSON:
         """Make a call of the client once in this run, and return its kept result in later executions.
 
@@ -262,6 +264,7 @@ class Run:
             effect: gets a key that is the same in every execution. It must be safe to repeat with that.
             target: what the call acts on, if it must not be repeated with other arguments unnoticed.
             digest: that of a stored call which stands for this one, whatever its identity.
+            values: a part of the identity whose classes may gain optional fields.
         """
         self.check_running()
         calling_loop = asyncio.get_running_loop()
@@ -269,7 +272,9 @@ class Run:
         async def keyed(effect_key: str) -> JSON:
             return await _on_loop(calling_loop, lambda: effect(effect_key))
 
-        return await self.call(scope, label, identity, lambda call: self.replay.store(call, keyed), target, digest)
+        return await self.call(
+            scope, label, identity, lambda call: self.replay.store(call, keyed), target, digest, values
+        )
 
     async def call(
         self,
@@ -279,9 +284,11 @@ class Run:
         make: Callable[[Call], Awaitable[JSON]],
         target: JSON = None,
         digest: str = "",
+        values: Values | None = None,
     ) -> JSON:
         """Do `Replay.call` on the run's event loop. The code may have used another blocking client."""
         call = Call(scope.caller(), label, digest or call_digest(label, scope.inside, identity))
+        call.values, call.digest_now = values, partial(call_digest, label, scope.inside, identity)
         call.effect = "" if target is None else digest_of(target)
         return await _on_loop(self.loop, lambda: self.replay.call(call, make))
 
@@ -308,13 +315,18 @@ class Run:
 
 
 async def recorded(
-    label: str, identity: JSON, effect: Callable[[str], Awaitable[JSON]], *, target: JSON = None
+    label: str,
+    identity: JSON,
+    effect: Callable[[str], Awaitable[JSON]],
+    *,
+    target: JSON = None,
+    values: Values | None = None,
 ) -> JSON:
     """Do the same as `Run.record` for the run of the calling code. Without a run, the effect gets the key ""."""
     scope = CURRENT.get()
     if scope is None or scope.run.has_ended:
         return await effect("")
-    return await scope.run.record(scope, label, identity, effect, target=target)
+    return await scope.run.record(scope, label, identity, effect, target=target, values=values)
 
 
 async def _on_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[JSON]]) -> JSON:

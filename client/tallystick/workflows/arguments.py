@@ -20,6 +20,7 @@ import orjson
 from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped
+from tallystick.runs.former_calls import Values
 from tallystick.runs.json_conversion import Types, sent_shape
 
 TRACE: Final = "trace"
@@ -67,6 +68,13 @@ class Arguments(NamedTuple):
     def in_trace(self, trace: JSON) -> Arguments:
         """Return a copy that names the trace of the run's start, if there is one."""
         return self._replace(details=self.details | {TRACE: trace}) if trace else self
+
+    @property
+    def values(self) -> Values:
+        """The objects together with their JSON, for a run that records the call."""
+        return Values(
+            {"args": self.args, "kwargs": {name: self.kwargs[name] for name in sorted(self.kwargs)}}, self.identity
+        )
 
     def to_store(self) -> JSON:
         """Return the JSON to store. A replay doesn't call this, so it isn't refused what an earlier version allowed.

@@ -16,6 +16,7 @@ from tallystick._model.shaped import with_shape, without_shape
 from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick._util.must_await import must_await
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, TallystickError, Unavailable
+from tallystick.runs.former_calls import Values
 from tallystick.runs.json_conversion import Types, sent_shape
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
@@ -332,7 +333,7 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
         return (await store.start(request, arguments)).run.id
 
     identity: list[JSON] = [store.namespace, request.agent.agent, request.workflow, given_id, arguments.identity]
-    run_id = cast("str", await recorded("agent.start", identity, write, target=identity[:3]))
+    run_id = cast("str", await recorded("agent.start", identity, write, target=identity[:3], values=arguments.values))
     if execution is not None and request.HasField("parent"):
         execution.children.was_started(request.agent.agent, run_id)
     return run_id
@@ -352,9 +353,8 @@ async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, 
         check_no_masked_secret(message, value)
         await store.send(ref, with_shape(value, sent_shape(message)), store.calls.key(given_key or key))
 
-    await recorded(
-        "agent.send", [store.namespace, ref.agent, value, given_key], write, target=[store.namespace, ref.agent]
-    )
+    identity: list[JSON] = [store.namespace, ref.agent, value, given_key]
+    await recorded("agent.send", identity, write, target=identity[:2], values=Values(message, value))
 
 
 async def schedule(
@@ -382,7 +382,12 @@ async def schedule(
             request.trace = store.values.text(trace)
         return (await store.write(lambda stub: stub.SetSchedule, request)).schedule.SerializeToString()
 
-    stored = await recorded("agent.schedule", [ref.agent, name, workflow, arguments.identity, cron, timezone], write)
+    stored = await recorded(
+        "agent.schedule",
+        [ref.agent, name, workflow, arguments.identity, cron, timezone],
+        write,
+        values=arguments.values,
+    )
     return schedule_info(workflow_pb2.ScheduleInfo.FromString(cast("bytes", stored)))
 
 

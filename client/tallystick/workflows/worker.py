@@ -465,7 +465,8 @@ async def run_here(
                 logger.warning(_SHARED, started.id, agent)
 
     identity: list[JSON] = [agent, workflow.name, arguments.identity]
-    return workflow.types.convert("return", await recorded("agent.run", identity, run, target=identity[:2]))
+    result = await recorded("agent.run", identity, run, target=identity[:2], values=arguments.values)
+    return workflow.types.convert("return", result)
 
 
 def check_workflows(workflows: Sequence[object], *, is_blocking: bool) -> None:

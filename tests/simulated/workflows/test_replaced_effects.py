@@ -20,6 +20,8 @@ from tests.simulated.workflows.test_deploys import (
     deployed,
     finished,
     is_held,
+    killed_in_payment,
+    model_with,
     pay,
     paying,
     think,
@@ -413,3 +415,42 @@ async def test_counted_effects_may_change_their_arguments_and_continue_after_a_w
     await client.agent("a").send("end")
     await finished(client, run)
     assert len(bank) == 2 and not (await run.info()).warnings
+
+
+async def pays_order(agent, order):
+    await pay(7, "")
+
+
+order_workflow = tallystick.workflow(pays_order)
+
+
+def order_of(make):
+    return (make(size=1) if code.prompt == "old" else make(added=0, size=1))(number=7)
+
+
+@pytest.mark.parametrize("make", [dataclass_with, model_with])
+@simulated()
+async def test_new_optional_fields_repeat_no_message_child_or_write(cluster, client, make):
+    async def body(agent):
+        order, other = order_of(make), client.agent("b")
+        await other.send(order)
+        await other.start("unserved", order)
+        await other.start("unserved", order=order, also=1, id="child")
+        await client.agent("c").run(pays_order, order)
+        await client.agent("d").run(order_workflow, order)
+        await agent.save(order)
+
+    run = await before_deploy(client, body)
+    assert (await client.check_runs(deployed, prefix="a"))[0].is_unchanged
+    await finished(client, run)
+    assert len(bank) == len([each async for each in client.runs(prefix="b")]) == 2
+    assert not (await run.info()).warnings
+
+
+@simulated()
+async def test_an_interrupted_child_continues_if_its_argument_has_gained_a_field(cluster, client):
+    def body(agent):
+        return agent.client.agent("b").run(order_workflow, order_of(dataclass_with))
+
+    await finished(client, await killed_in_payment(cluster, client, body))
+    assert bank == [bank[0]] * 2
