@@ -133,7 +133,7 @@ class Client:
         self._contexts = Contexts(self._calls, namespace=namespace, actor=actor, consistency=consistency)
         calls.run_edits = lambda: self._run_edits
         self._questions = Questions(self._calls, namespace, self.agent)
-        self._workflows = WorkflowStore(self._calls, namespace, actor)
+        self._workflows = self._calls.workflows = WorkflowStore(self._calls, namespace, actor)
 
     def __repr__(self) -> str:
         return f"Client({','.join(self.endpoints)!r}, namespace={self._namespace!r})"

@@ -17,7 +17,6 @@ from tallystick.runs.step_function import check_not_generator, is_async
 from tallystick.workflows.check import Checker
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Blocking
-from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.worker import Worker
 
 if TYPE_CHECKING:
@@ -130,7 +129,7 @@ def sync_release(_claim: Any, portal: Portal, inner: RunClaim) -> None:
 
 def sync_worker(client: Any, portal: Portal, inner: Client, /, *workflows: Workflow[Any], **options: Any) -> Worker:
     """Return a worker that calls plain functions, each on a thread of its own and with a blocking agent."""
-    return Worker(_store(inner), workflow_log, workflows, blocking=_blocking(client, portal), **options)
+    return Worker(calls_of(inner).workflows, workflow_log, workflows, blocking=_blocking(client, portal), **options)
 
 
 def sync_check(
@@ -140,14 +139,9 @@ def sync_check(
     blocking = _blocking(client, portal)
 
     async def check() -> list[RunCheck]:
-        return await Checker(_store(inner), workflow_log, workflows, blocking, **options).check_all()
+        return await Checker(calls_of(inner).workflows, workflow_log, workflows, blocking, **options).check_all()
 
     return portal.run(check())
-
-
-def _store(client: Client) -> WorkflowStore:
-    calls = calls_of(client)
-    return WorkflowStore(calls, client.namespace, calls.actor)
 
 
 def _blocking(client: Any, portal: Portal) -> Blocking:

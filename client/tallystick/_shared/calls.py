@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from tallystick._encryption.store_keys import StoreKeys
 from tallystick._model.events import (
@@ -34,6 +34,8 @@ class ClientCalls(Calls):
 
     client: Client
     actor: str
+    workflows: Any
+    """The client's `WorkflowStore`, whose module imports this one."""
     versions: SchemaVersionCache
     trackers: ReadTracker | TaskReadTrackers
     leases: ClientLeases
