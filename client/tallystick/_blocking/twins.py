@@ -1727,7 +1727,7 @@ class SyncAgent:
 
         If the function is a `tallystick.workflow`, its run is stored as by `start`, and this process executes the run
         until it ends. The call continues an unended run that has the same arguments, or retries the agent's newest run
-        if that has failed.
+        if that has failed without `GiveUp`.
 
         Args:
             args, kwargs: The arguments for the function. They must be JSON, or values that Pydantic converts to JSON.
