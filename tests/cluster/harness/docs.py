@@ -172,8 +172,8 @@ class Reader:
             case "sh":
                 known = CLIENT_VARIABLES | {setting.variable for setting in SETTINGS}
                 assert set(re.findall(r"TALLYSTICK_[A-Z_]+", block.text)) <= known
-            case "yaml" if page.endswith("/kubernetes.md"):
-                pass  # tests/deploy renders it, and runs its nodes
+            case "yaml" if page.endswith(("/kubernetes.md", "/workers.md")):
+                pass  # tests/deploy renders it, and runs its pods
             case "yaml" if page.endswith("/deploy-new-code.md"):
                 pass  # test_how_to.py checks its command
             case "js":
