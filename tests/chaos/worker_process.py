@@ -12,6 +12,7 @@ from typing import Final
 
 import tallystick
 from tests.seeds.workflows.jobs import WITNESS, WORKFLOWS, Fact, Witness
+from tests.seeds.workflows.teams import TEAM_WORKFLOWS
 from tests.seeds.workflows.users import NAMESPACE
 
 TTL_S: Final = 2.0
@@ -28,7 +29,7 @@ async def _work(endpoints: list[str], facts: Path, tls: tallystick.TLS | None) -
         WITNESS.set(Witness(facts.stem, time.time, report))
         async with (
             tallystick.connect(endpoints, namespace=NAMESPACE, actor=facts.stem, tls=tls) as client,
-            client.worker(*WORKFLOWS, concurrency=3, ttl_s=TTL_S, grace_s=1.0),
+            client.worker(*WORKFLOWS, *TEAM_WORKFLOWS, concurrency=3, ttl_s=TTL_S, grace_s=1.0),
         ):
             await stops.wait()
 

@@ -19,6 +19,7 @@ from tallystick.testing.local_cluster import LocalCluster
 from tests.chaos.worker_process import TTL_S
 from tests.seeds.workflows import checks
 from tests.seeds.workflows.jobs import Fact
+from tests.seeds.workflows.teams import Teams
 from tests.seeds.workflows.users import Stuck, Users, WorkflowRecords
 
 WORKERS: Final = 2
@@ -45,6 +46,7 @@ class Workflows:
         self._wrong: list[str] = []
         self.records = WorkflowRecords()
         self._users = Users(client, self.records, random.Random(self._rng.random()), time.time)
+        self.teams = Teams(client, random.Random(f"teams {seed}"))
         self.killed = 0
 
     @contextlib.asynccontextmanager
@@ -55,7 +57,9 @@ class Workflows:
             for place in range(WORKERS):
                 await self._start(place)
             async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(each) for each in (self._users.run(), self._follow_facts())]
+                tasks = [
+                    group.create_task(each) for each in (self._users.run(), self.teams.run(), self._follow_facts())
+                ]
                 yield
                 for task in tasks:
                     task.cancel()
@@ -70,6 +74,7 @@ class Workflows:
 
     async def reckon(self, within_s: float) -> list[str]:
         """Let all runs end and the workers stop, and return what is wrong."""
+        self._wrong += await self.teams.finish(within_s, self._read_facts)
         try:
             await self._users.finish(within_s)
         except Stuck as stuck:
@@ -120,7 +125,7 @@ class Workflows:
             self._read_facts()
             await asyncio.sleep(_LOOK_S)
 
-    def _read_facts(self) -> None:
+    def _read_facts(self) -> list[Fact]:
         for path, start in self._read_bytes.items():
             if path.stat().st_size > start:
                 with path.open("rb") as file:
@@ -128,6 +133,7 @@ class Workflows:
                     lines = [line for line in file if line.endswith(b"\n")]
                 self._read_bytes[path] += sum(map(len, lines))
                 self.records.facts += [Fact(*json.loads(line)) for line in lines]
+        return self.records.facts
 
 
 async def _end(process: asyncio.subprocess.Process, how: signal.Signals) -> None:

@@ -39,6 +39,9 @@ ERASURES_EVERY = 7
 WORKFLOWS_EVERY = 10
 """In one seed of this many, the last, workers execute workflows."""
 
+TEAMS_EVERY = 20
+"""In one seed of this many, the last, there are both workflows and shared documents, so teams are at work."""
+
 
 @dataclass(frozen=True, slots=True)
 class SeedPassed:
@@ -96,7 +99,8 @@ class Plan:
     @property
     def has_contexts(self) -> bool:
         """Whether the nodes store shared documents."""
-        return self.contexts or (not self.basic and self.seed % CONTEXTS_EVERY == 0)
+        has_teams = self.has_workflows and self.seed % TEAMS_EVERY == TEAMS_EVERY - 1
+        return self.contexts or (not self.basic and (self.seed % CONTEXTS_EVERY == 0 or has_teams))
 
     @property
     def has_members(self) -> bool:

@@ -17,6 +17,7 @@ from tests.seeds.workflows.frozen_clocks import FrozenClocks
 from tests.seeds.workflows.jobs import WITNESS, WORKFLOWS, Fact, Witness, fragile
 from tests.seeds.workflows.pauses import LongPauses, patient
 from tests.seeds.workflows.permits import LimitedRuns, limited
+from tests.seeds.workflows.teams import TEAM_WORKFLOWS, Teams
 from tests.seeds.workflows.users import NAMESPACE, Stuck, Users, WorkflowRecords
 
 WORKERS: Final = 2
@@ -46,6 +47,7 @@ class WorkflowLoad:
         self._users = Users(self._client, self.records, random.Random(self._rng.random()), lambda: cluster.now_s)
         self._pauses = LongPauses(self._client, lambda: cluster.now_s)
         self._limited = LimitedRuns(self._client, random.Random(f"limits {cluster.seed}"))
+        self._teams = Teams(self._client, random.Random(f"teams {cluster.seed}"))
         self._tasks: list[asyncio.Task[None]] = []
 
     async def run(self) -> None:
@@ -53,6 +55,8 @@ class WorkflowLoad:
         self._tasks = [asyncio.create_task(each) for each in (self._users.run(), self._watch_clocks())]
         self._tasks.append(asyncio.create_task(self._pauses.run(self._ends_s)))
         self._tasks.append(asyncio.create_task(self._limited.run()))
+        if self._cluster.has_contexts:
+            self._tasks.append(asyncio.create_task(self._teams.run()))
         await asyncio.gather(*(self._disturb(place, random.Random(self._rng.random())) for place in range(WORKERS)))
         self._users.slow_down()
 
@@ -63,6 +67,13 @@ class WorkflowLoad:
             if abs(node.machine.wall_offset_s - latest_s) > CLOCKS_AGREE_S:
                 self._cluster.jump_clock(name, latest_s)
         of_limits = await self._limited.broken(self.records.facts, 2 * PATIENCE_S)
+        if self._cluster.has_contexts:
+            has_lost = any(node.machine.has_lost_documents for node in self._cluster.nodes.values())
+            # A compaction whose node has died keeps its plan read-only for up to half of this time.
+            if wrong := await self._teams.finish(
+                2 * PATIENCE_S, lambda: self.records.facts, has_lost_documents=has_lost
+            ):
+                return wrong
         finishing = asyncio.create_task(self._users.finish(PATIENCE_S))
         self._tasks.append(finishing)
         living = [worker.task for worker in self._workers.values()]
@@ -182,6 +193,6 @@ class _Worker:
     async def _main(self) -> None:
         async with (
             self._client,
-            self._client.worker(*WORKFLOWS, patient, limited, concurrency=3, ttl_s=TTL_S, grace_s=1.0),
+            self._client.worker(*WORKFLOWS, *TEAM_WORKFLOWS, patient, limited, concurrency=3, ttl_s=TTL_S, grace_s=1.0),
         ):
             await self._stops.wait()

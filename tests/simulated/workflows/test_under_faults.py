@@ -18,6 +18,12 @@ def test_a_seed_keeps_the_guarantees(seed):
     assert outcome.runs > 10
 
 
+@pytest.mark.long
+def test_teams_keep_their_guarantees():
+    outcome = run_seed(Plan(2, basic=True, workflows=True, contexts=True))
+    assert isinstance(outcome, SeedPassed), outcome
+
+
 def test_a_seed_with_workflows_replays():
     plan = Plan(1, nodes=1, seconds=4.0, kinds=(), basic=True, workflows=True)
     first = run_seed(plan)
