@@ -94,9 +94,12 @@ class Converter(Generic[SourceT, TargetT]):
     def compiled(self) -> Callable[..., TargetT]:
         names: dict[str, Any] = {"_target": self.target}  # no field begins with "_"
         code = {name: name for name in self.given}
+        kinds, target_kinds = types_of(self.source), types_of(self.target)
         for name, path, function in self.copied():
             names[f"_to_{name}"] = function.compiled if isinstance(function, Converter) else function  # saves a call
-            code[name] = self._expression(name, path, has_function=function is not None)
+            code[name] = self._expression(
+                name, path, kinds.get(path, ""), target_kinds[name], has_function=function is not None
+            )
         parameters = ", ".join(["_source", *(["*", *self.given] if self.given else [])])
         if _has_only_slots(self.target, code):
             # The constructor of a frozen class takes three times as long.
@@ -109,10 +112,9 @@ class Converter(Generic[SourceT, TargetT]):
         convert: Callable[..., TargetT] = names["convert"]
         return convert
 
-    def _expression(self, name: str, path: str, *, has_function: bool) -> str:
+    def _expression(self, name: str, path: str, kind: str, target_kind: str, *, has_function: bool) -> str:
         """Return the code of a field's value."""
         value = f"_source.{path}" if path else "_source"
-        kind, target_kind = types_of(self.source).get(path, ""), types_of(self.target)[name]
         from_message = issubclass(self.source, Message)
         if kind.startswith(REPEATED) and target_kind.startswith(REPEATED) and (has_function or from_message):
             items = f"map(_to_{name}, _items)" if has_function else "_items"

@@ -11,9 +11,8 @@ import asyncio
 import logging
 import ssl
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from google.protobuf.message import DecodeError
 
@@ -150,8 +149,7 @@ class _Stream:
                 self._has_capacity.set()
 
 
-@dataclass(frozen=True, slots=True)
-class FramesAddress:
+class FramesAddress(NamedTuple):
     """Address on which a node accepts these connections.
 
     Attributes:

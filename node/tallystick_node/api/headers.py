@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from tallystick._rpc.call_limits import CUT_OFF_S
 from tallystick.errors import Reason, Unavailable
@@ -51,8 +51,7 @@ _history: Final[ContextVar[History]] = ContextVar("history")
 """The history of the current call. It is the same in all responses, so `calls` sets it once per call."""
 
 
-@dataclass(frozen=True, slots=True)
-class NodePosition:
+class NodePosition(NamedTuple):
     """State of a node that each response header contains."""
 
     position: int

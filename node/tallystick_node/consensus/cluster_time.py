@@ -18,8 +18,7 @@ import logging
 import math
 import statistics
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from tallystick.peer.v1.peer_pb2 import Clocks, RaftMessage
 from tallystick_node.consensus.limits import (
@@ -46,8 +45,7 @@ _ROUNDING_S: Final = 0.002
 """Messages have whole milliseconds, so a follower can seem to be this far ahead of its leader."""
 
 
-@dataclass(frozen=True, slots=True)
-class Reading:
+class Reading(NamedTuple):
     """Clock readings in the answer of another voter.
 
     Attributes:

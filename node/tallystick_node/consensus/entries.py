@@ -7,8 +7,7 @@ format stops the node, since skipping the entry would make replicas differ.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -30,8 +29,7 @@ class UnreadableEntryError(Exception):
     """An entry is damaged or of a newer version, so the node cannot apply it."""
 
 
-@dataclass(frozen=True, slots=True)
-class DecodedEntry:
+class DecodedEntry(NamedTuple):
     """Content of an entry.
 
     Attributes:

@@ -21,7 +21,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from tallystick.errors import Reason
 from tallystick.peer.v1.peer_pb2 import (
@@ -70,8 +70,7 @@ _NO_PROPOSAL: Final = bytes(16)
 """Replaces the proposal id of an entry that no caller waits for."""
 
 
-@dataclass(frozen=True, slots=True)
-class StepOutput:
+class StepOutput(NamedTuple):
     """Messages to send at once, and data to sync, after a step."""
 
     send_now: AddressedMessages

@@ -15,14 +15,13 @@ only after it has applied the entry (`Replica.version`), so older programs never
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from tallystick_node.consensus.members import FIRST_VERSION, Members
 from tallystick_node.versions import NEWEST_VERSION
 
 
-@dataclass(frozen=True, slots=True)
-class VersionView:
+class VersionView(NamedTuple):
     """What the leader knows when it chooses the version.
 
     Attributes:

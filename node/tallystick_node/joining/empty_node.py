@@ -14,8 +14,8 @@ import contextlib
 import logging
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import grpc
 
@@ -38,8 +38,7 @@ class StoppedWaitingError(Exception):
     """The node was asked to stop before it had a cluster."""
 
 
-@dataclass(frozen=True, slots=True)
-class Start:
+class Start(NamedTuple):
     """The way in which a node starts.
 
     Attributes:

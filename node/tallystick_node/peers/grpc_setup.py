@@ -15,7 +15,7 @@ import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeAlias, cast
+from typing import Final, NamedTuple, TypeAlias, cast
 
 import grpc
 
@@ -67,8 +67,7 @@ SERVER_OPTIONS: Final[Options] = (
 log: Final = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class TCPCredentials:
+class TCPCredentials(NamedTuple):
     """TLS settings for TCP connections without gRPC."""
 
     server: ssl.SSLContext

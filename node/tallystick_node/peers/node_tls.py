@@ -5,11 +5,10 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import grpc
 
@@ -88,8 +87,7 @@ class NodeTLS:
         return new
 
 
-@dataclass(frozen=True, slots=True)
-class _Certificate:
+class _Certificate(NamedTuple):
     """A file with certificates.
 
     Attributes:

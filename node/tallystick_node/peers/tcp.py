@@ -14,8 +14,7 @@ import logging
 import os
 import socket
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from tallystick._rpc.frames import FrameConnection, open_frames
 from tallystick.peer.v1.peer_pb2 import ContextReply, LinkStatus
@@ -39,8 +38,7 @@ ACCEPTED: Final = b"accepted"
 """Answer to the ticket. The accepting node sends nothing else, unless the peer asks for it."""
 
 
-@dataclass(frozen=True, slots=True)
-class FramesPort:
+class FramesPort(NamedTuple):
     """Port for these connections.
 
     Attributes:

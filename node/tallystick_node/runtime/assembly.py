@@ -80,9 +80,7 @@ from tallystick_node.services.run_removal import RunRemovalTask
 from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.services.value_changes import ValueChanges
 from tallystick_node.services.workflow_changes import PassOnTask, WorkflowChanges
-from tallystick_node.snapshots.catch_up import CatchUp, Parts
 from tallystick_node.snapshots.source import SnapshotCopies
-from tallystick_node.snapshots.upload import SnapshotServer
 from tallystick_node.storage.errors import StorageError
 
 if TYPE_CHECKING:
@@ -127,7 +125,9 @@ class NodeParts:
             (self.erased_files, self.contexts, self.permit_timer, self.workflow_changes, self.value_changes)
         )
         self._applier.lease_listeners.append(self.lease_expiry)
-        self._build_snapshots()
+        self._copies = SnapshotCopies(config.data_folder, self.database, self._fail)
+        if config.peer_address is not None:
+            self._build_snapshots()
         self.auto_join = AutoJoin(
             Start(config.join, founders),
             self.replica,
@@ -304,8 +304,10 @@ class NodeParts:
         )
 
     def _build_snapshots(self) -> None:
+        from tallystick_node.snapshots.catch_up import CatchUp, Parts
+        from tallystick_node.snapshots.upload import SnapshotServer
+
         config = self._config
-        self._copies = SnapshotCopies(config.data_folder, self.database, self._fail)
         self.snapshots = SnapshotServer(self.peers.admission, self._copies)
         self.catch_up = CatchUp(
             Parts(self.replica, self.runner, self._applier, self.database, self._data.journal),

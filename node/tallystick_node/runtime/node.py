@@ -143,8 +143,8 @@ class Node:
         finally:
             self._parts.peers.close()
             self._parts.contexts.close()
-            self._parts.snapshots.close()
             if peer_server is not None:
+                self._parts.snapshots.close()
                 await peer_server.stop(None)
             await self._parts.peer_frames.close()
             await self._stop_web()
@@ -164,7 +164,8 @@ class Node:
         tasks.start("retention", parts.retention_task.run, restarts=True)
         tasks.start("checkpoints", self._sync_state_regularly)
         tasks.start("look around", self._check_regularly, restarts=True)
-        tasks.start("catch up", parts.catch_up.run)
+        if self._config.peer_address is not None:
+            tasks.start("catch up", parts.catch_up.run)
         tasks.start("member data", partial(parts.member_data.run, parts.links))
         tasks.start("until fatal", partial(shield, self._fatal), restarts=True)
         tasks.start("erased files", parts.erased_files.run)

@@ -7,8 +7,7 @@ meta-schemas. Values are always validated with the original schema.
 from __future__ import annotations
 
 import contextlib
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 from urllib.parse import quote
 
 from tallystick.errors import Invalid
@@ -34,8 +33,7 @@ _BASE: Final = "json-schema:///"
 _RESOLVED: Final = frozenset(("$id", "$anchor", "$dynamicAnchor", "$dynamicRef"))
 
 
-@dataclass(frozen=True, slots=True)
-class ResolvedSchema:
+class ResolvedSchema(NamedTuple):
     """A schema whose references are `#` or `#/$defs/NAME`.
 
     Attributes:

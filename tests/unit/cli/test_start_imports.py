@@ -25,7 +25,7 @@ NOT_IN_A_FOLDER: Final = (
     "tallystick._model.log tallystick_node.storage.encryption.node_keys tallystick_node.contexts.worker.main "
     "tallystick_node.contexts.worker.supervisor "
     "tallystick_node.contexts.services.registry tallystick_node.backups.create "
-    "tallystick_node.storage.encryption.conversion"
+    "tallystick_node.storage.encryption.conversion tallystick_node.snapshots.download"
 )
 
 

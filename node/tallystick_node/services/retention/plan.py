@@ -6,14 +6,13 @@ The newest mutation of a log is never removed.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from tallystick_node.core.retention import Hold, RetentionPolicy
 from tallystick_node.core.types import Target
 
 
-@dataclass(frozen=True, slots=True)
-class LogFacts:
+class LogFacts(NamedTuple):
     """Facts about a log. Its own mutations are those after `anchor_seq`.
 
     Attributes:
@@ -29,8 +28,7 @@ class LogFacts:
     excess_seq: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Plan:
+class Plan(NamedTuple):
     """Mutations to remove from a log: those after `anchor_seq`, up to `upto_seq`.
 
     Attributes:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys
 from tallystick_node.storage.errors import JournalDamagedError, JournalFailedError
@@ -409,8 +409,7 @@ class Flush:
     """Set if a new segment was requested; `entries` follow it."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Written:
+class _Written(NamedTuple):
     """The segment that a flush was written to, and the offset of each entry."""
 
     segment: SegmentInfo

@@ -19,9 +19,8 @@ import secrets
 import struct
 import zlib
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from tallystick_node.storage.encryption.data_keys import ID_BYTES, SALT_BYTES, DataKey, DataKeys
 from tallystick_node.storage.encryption.errors import KeyUnavailableError
@@ -43,8 +42,7 @@ _PLAIN_SALT_BYTES: Final = 8
 _NAME: Final = re.compile(PREFIX + r"(\d{8})-(\d{20})")
 
 
-@dataclass(frozen=True, slots=True)
-class FileHeader:
+class FileHeader(NamedTuple):
     """The header of a segment file; `data` is its bytes."""
 
     data: bytes
@@ -83,8 +81,7 @@ class FileHeader:
         return RecordCipher(data_keys.file_key("journal", self.salt, path), self.data)
 
 
-@dataclass(frozen=True, slots=True)
-class SegmentInfo:
+class SegmentInfo(NamedTuple):
     """A segment: `key` seeds its CRCs, `size_bytes` is its written size, `cipher` is None if it is plain."""
 
     path: Path

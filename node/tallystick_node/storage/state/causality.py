@@ -138,8 +138,7 @@ def forget_observations(sql: SqliteConnection, log_number: int, seq: int) -> Non
     sql.execute(_FORGET, (log_number, seq, seq))
 
 
-@dataclass(frozen=True, slots=True)
-class QueriedMutation:
+class QueriedMutation(NamedTuple):
     """A mutation in a query: the log that was asked for, and in `place` the log that has it as its own."""
 
     target: Target
@@ -147,8 +146,7 @@ class QueriedMutation:
     place: Place
 
 
-@dataclass(frozen=True, slots=True)
-class ObservationEdge:
+class ObservationEdge(NamedTuple):
     """The writer of the mutation at `seq` of one log had read another log up to `other_seq`."""
 
     target: Target

@@ -13,7 +13,6 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import groupby
 from operator import itemgetter
 from typing import Final, NamedTuple, TypeAlias
@@ -151,8 +150,7 @@ class TakenBack(NamedTuple):
     by_other: bool
 
 
-@dataclass(frozen=True, slots=True)
-class MergeBases:
+class MergeBases(NamedTuple):
     """The bases of a merge, as logs and seqs, and where two of its branches met before.
 
     Attributes:

@@ -77,8 +77,7 @@ class _ToRebuild:
     cost_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class Branch:
+class Branch(NamedTuple):
     """A log of an agent, the branch that it started from (empty for `main`), and the size of its removed mutations."""
 
     log: LogRecord

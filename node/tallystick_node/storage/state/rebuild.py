@@ -12,9 +12,8 @@ import hashlib
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from tallystick.errors import Refused
 from tallystick_node.core.editable_state import EditableState
@@ -31,8 +30,7 @@ from tallystick_node.storage.state.ancestry import AncestrySegment
 from tallystick_node.storage.state.anchors import kept_state
 
 
-@dataclass(frozen=True, slots=True)
-class RebuiltState:
+class RebuiltState(NamedTuple):
     """A state, the hash of its last mutation, and the number of replayed mutations."""
 
     document: EditableState

@@ -10,10 +10,9 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import aclosing
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from tallystick_node.config.values import ArchiveSetting
 from tallystick_node.services.retention.archive.base import Archive, ArchiveError
@@ -34,8 +33,7 @@ PAYLOADS_REMEMBERED: Final = 10_000
 """Maximum number of payloads remembered as archived. For others, the archive is asked again."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Asked:
+class _Asked(NamedTuple):
     """A request that an archive has not answered yet."""
 
     what: str
