@@ -49,7 +49,7 @@ class Permit:
         name: the node releases it when a step of this name ends.
         number: that of its row, while it has one.
         is_over: its attempt or block has ended.
-        asking: its last request, which goes on if the caller is cancelled.
+        asking: its last request, which continues if the caller is cancelled.
         awaited: the runs that the code waits for under it.
     """
 
@@ -130,7 +130,7 @@ class Permits:
 
     @contextmanager
     def awaiting(self, runs: Sequence[int]) -> Iterator[None]:
-        """Tell the node that the code waits for these runs under its permits."""
+        """Report to the node that the code waits for these runs under its permits."""
         held = [each for each in AROUND.get() if each.owner is self and each.is_held and each.limit.concurrency]
         for permit in held:
             permit.awaited.update(runs)
