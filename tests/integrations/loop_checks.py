@@ -176,6 +176,18 @@ class LoopChecks:
             execute(body)
         assert list(world.bank.values()) == [9, 9, -5]
 
+    def test_an_inserted_loop_with_an_equal_prompt_and_other_instructions_is_refused(self):
+        versions = iter([["Sell."], ["Check.", "Sell."]])
+
+        async def body(_):
+            for instructions in next(versions):
+                world.prompt = instructions
+                await self.say("buy", asks=False)
+
+        with pytest.raises(tallystick.Invalid, match="in another order"):
+            execute(body)
+        assert list(world.bank.values()) == [9, 9, -5]
+
     def test_loops_keep_their_results_if_a_prompt_changes_or_one_with_a_key_is_inserted(self):
         versions = iter([[("a", None), ("a", None)], [("new", 1), ("b", None), ("a", None)]])
 

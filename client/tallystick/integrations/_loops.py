@@ -119,6 +119,8 @@ class Loop:
     name: str
     id: JSON
     scope: Scope | None = None
+    check_order: Callable[[object], None] = lambda _details: None
+    """Takes what the loop was given beside its prompt. It raises `Invalid` if both were stored for another loop."""
     _replies: Counter[str] = field(default_factory=Counter)
 
     async def call(
@@ -184,27 +186,31 @@ class Loop:
 
 
 class _Series:
-    """The loops of one agent in a scope that have no key. A note has the digest of each one's prompt."""
+    """The loops of one agent in a scope that have no key. A note has the digests of what each one was given."""
 
     def __init__(self, scope: Scope, name: str, task: object) -> None:
         self._name, self._task = name, ref(task)
-        self._stored: list[str] = []
+        self._stored: list[dict[str, str]] = []
         while note := scope.run.replay.notes.get(BEGUN, digest_of([scope.id, name, len(self._stored) + 1])):
-            self._stored.append(note.value["prompt"])
-        self._unmatched = Counter(self._stored)
+            self._stored.append(note.value["given"])
+        self._unmatched = Counter(digest for each in self._stored for digest in each.values())
 
-    def add(self, scope: Scope, count: int, task: object, prompt: str) -> str:
-        """Take the next loop. Return why its count doesn't identify it, or "" if it does."""
+    def is_in_other_task(self, scope: Scope, task: object) -> bool:
+        """Return whether the next loop isn't in the task of the first one."""
         is_in_hook = any(cast("Loop", each).scope is scope for each in FRAMEWORK_LOOPS.get())
-        if task is not self._task() and not is_in_hook:  # The frameworks make tasks for their hooks and guardrails.
-            return "in several tasks"
-        if self._stored[count - 1 : count] == [prompt]:
-            self._unmatched[prompt] -= 1
-        elif self._unmatched[prompt]:
-            return "in another order than before (a run that is already stored must stay without a key)"
+        return task is not self._task() and not is_in_hook  # The frameworks make tasks for their hooks and guardrails.
+
+    def has_moved(self, scope: Scope, count: int, topic: str, digest: str) -> bool:
+        """Take one thing that a loop was given, and return whether an earlier execution gave it to another loop."""
+        if count <= len(self._stored) and self._stored[count - 1].get(topic) == digest:
+            self._unmatched[digest] -= 1
+        elif self._unmatched[digest] > 0:
+            return True
         elif count > len(self._stored):
-            scope.run.replay.notes.add(BEGUN, digest_of([scope.id, self._name, count]), {"prompt": prompt})
-        return ""
+            notes, key = scope.run.replay.notes, digest_of([scope.id, self._name, count])
+            given = note.value["given"] if (note := notes.get(BEGUN, key)) else {}
+            notes.add(BEGUN, key, {"given": {**given, topic: digest}, "names": notes.drop([note] if note else [])})
+        return False
 
 
 @contextmanager
@@ -224,21 +230,28 @@ def open_loop(
     if asyncio.get_running_loop() is not scope.run.loop:
         raise Invalid(f"agent {name!r} is durable only in async code. Await it in a workflow that is an `async def`")
     digest = digest_of(["loop", name, key])
-    if (overlaps := (scope, digest) in _open_loops) or (scope.asked_done and not key):
-        problem = "twice at the same time" if overlaps else "after a call of done()"
-    else:
-        count, problem = scope.counts.next(digest), ""
-        if task and not key:
-            if name not in (series := _series.setdefault(scope, {})):
-                series[name] = _Series(scope, name, task)
-            problem = series[name].add(scope, count, task, digest_of(repr(prompt)))
-    if problem:
-        raise Invalid(
+
+    def refusal(problem: str) -> Invalid:
+        return Invalid(
             f"agent {name!r} is run {problem}, so a replay could swap its results. "
             f"Give each of its runs a different key, with {how}",
             metadata={"field": "key", "loop": name},
         )
-    loop, around = Loop(name, [name, key, count], scope), FRAMEWORK_LOOPS.get()
+
+    def check_order(topic: str, details: object = None) -> None:
+        if series and series.has_moved(scope, count, topic, digest_of([topic, repr(prompt), repr(details)])):
+            raise refusal("in another order than before (a run that is already stored must stay without a key)")
+
+    if (overlaps := (scope, digest) in _open_loops) or (scope.asked_done and not key):
+        raise refusal("twice at the same time" if overlaps else "after a call of done()")
+    count, series = scope.counts.next(digest), None
+    if task and not key:
+        known = _series.setdefault(scope, {})
+        series = known[name] = known.get(name) or _Series(scope, name, task)
+        if series.is_in_other_task(scope, task):
+            raise refusal("in several tasks")
+    check_order("prompt")
+    loop, around = Loop(name, [name, key, count], scope, partial(check_order, "details")), FRAMEWORK_LOOPS.get()
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))
     FRAMEWORK_LOOPS.set((*around, loop))

@@ -175,3 +175,14 @@ async def test_a_blocking_tool_can_ask(endpoints, namespace, ending):
         return run_graph(agent, sequence(lambda: tool(function).ainvoke({"amount": 2})), {"log": []})
 
     await check_blocking_tool(endpoints, namespace, call, ending)
+
+
+def test_runs_with_equal_prompts_for_two_customers_do_not_swap():
+    versions = iter([["ann", "bob"], ["bob", "ann"]])
+
+    async def body(agent):
+        for customer in next(versions):
+            await run_graph(agent, sequence(lambda: charge(9)), {"log": []}, context={"customer": customer})
+
+    with pytest.raises(tallystick.Invalid, match="in another order"):
+        execute(body)

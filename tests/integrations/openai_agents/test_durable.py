@@ -378,3 +378,14 @@ async def test_a_blocking_tool_can_ask(endpoints, namespace, ending):
     model = calling("pay", {"amount": 2})
 
     await check_blocking_tool(endpoints, namespace, call, ending)
+
+
+def test_runs_with_equal_prompts_for_two_customers_do_not_swap():
+    versions = iter([["ann", "bob"], ["bob", "ann"]])
+
+    async def body(_):
+        for customer in next(versions):
+            await run_agent(bot(), "hi", context={"customer": customer})
+
+    with pytest.raises(tallystick.Invalid, match="in another order"):
+        execute(body)

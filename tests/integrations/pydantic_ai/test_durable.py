@@ -328,3 +328,14 @@ async def test_a_blocking_tool_can_ask(endpoints, namespace, ending):
         return answer(caller_of(tool))
 
     await check_blocking_tool(endpoints, namespace, call, ending)
+
+
+def test_runs_with_equal_prompts_for_two_customers_do_not_swap():
+    versions = iter([["ann", "bob"], ["bob", "ann"]])
+
+    async def body(_):
+        for customer in next(versions):
+            await bot().run("hi", deps={"customer": customer})
+
+    with pytest.raises(tallystick.Invalid, match="in another order"):
+        execute(body)

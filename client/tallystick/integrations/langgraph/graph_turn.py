@@ -26,7 +26,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.log import MAIN
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
-from tallystick.integrations._loops import ONE_ATTEMPT, Loop, LoopOptions, Price, StepOptions, open_loop
+from tallystick.integrations._loops import ONE_ATTEMPT, Loop, LoopOptions, Price, StepOptions, open_loop, outline
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
@@ -77,7 +77,7 @@ async def run_graph(
         agent: The agent of the workflow.
         graph: It has no checkpointer, or a `TallystickSaver`.
         input, config, context: As for `graph.ainvoke`. The default `thread_id` is the agent's name.
-        key: Distinguishes calls that overlap. With a key, the default `thread_id` is `AGENT/KEY`.
+        key: Distinguishes calls in several tasks. With a key, the default `thread_id` is `AGENT/KEY`.
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
         tool_calls: A step's options for tools, which get one attempt by default.
         price: The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars
@@ -107,7 +107,9 @@ async def run_graph(
     default: RunnableConfig = {"configurable": {"thread_id": agent.name if key is None else f"{agent.name}/{key}"}}
     thread_id = str(merge_configs(default, graph.config, config)["configurable"]["thread_id"])
     options = LoopOptions(model_calls, tool_calls, price)
-    with open_loop("LangGraph", key) as loop:  # Under its own name, a renamed graph would begin its turn again.
+    # Under its own name, a renamed graph would begin its turn again.
+    with open_loop("LangGraph", key, task=asyncio.current_task(), prompt=content_digest(input)) as loop:
+        loop.check_order([thread_id, sorted(graph.nodes), outline(context)])
         return await _Turn(scope, loop, graph, saver, options, config, context).run(thread_id, input)
 
 

@@ -14,7 +14,7 @@ import agents
 from agents import Agent, RunConfig, Runner, RunResult, RunResultStreaming, RunState, StreamEvent, TResponseInputItem
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 
-from tallystick.integrations._loops import LoopOptions, Price, StepOptions, open_loop, unsupported
+from tallystick.integrations._loops import LoopOptions, Price, StepOptions, open_loop, outline, unsupported
 from tallystick.integrations.openai_agents._copies import DurableCopies
 from tallystick.integrations.openai_agents._turn_session import TurnSession
 from tallystick.workflows.current_run import current_run
@@ -132,6 +132,9 @@ def _durable(
     if not isinstance(runner := get_default_agent_runner(), _SubagentRunner):
         set_default_agent_runner(_SubagentRunner(runner))
     with open_loop(agent.name, key, "run_agent(..., key=...)", task=asyncio.current_task(), prompt=prompt) as loop:
+        session_id, model = getattr(options.get("session"), "session_id", None), config.model or agent.model
+        details = [agent.instructions, getattr(model, "model", model), session_id, options.get("conversation_id")]
+        loop.check_order([outline(details), outline(options.get("context"))])
         copies = DurableCopies(loop, steps, around := _AROUND.get())
         copies.has_guardrails = bool(config.input_guardrails or config.output_guardrails)
         copies.has_hooks, copies.usage = bool(options.get("hooks")), getattr(options.get("context"), "usage", None)

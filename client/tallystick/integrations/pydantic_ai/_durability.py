@@ -219,6 +219,8 @@ class _Step:
                 raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.
         elif isinstance(kind, durable.ModelRequestId):
             label = f"model/{self.name}"
+            if ctx.run_step == 1:
+                loop.check_order(_details(ctx))
             if any(isinstance(part, RetryFeedbackPart) for last in ctx.messages[-1:] for part in last.parts):
                 await loop.withdraw_text(only_last=True)
         else:
@@ -269,6 +271,13 @@ def _loop_of(name: str, ctx: RunContext[Any]) -> Loop:
     if (running := _RUNNING.get()) is not None and running.id == ctx.run_id:
         return running.loop
     return Loop(name, [name, str((ctx.metadata or {}).get(_KEY, "")), 0])
+
+
+def _details(ctx: RunContext[Any]) -> object:
+    """Return what distinguishes runs with equal prompts. The instructions are known only at the first model call."""
+    said = [getattr(part, "content", None) for message in ctx.messages for part in message.parts]
+    instructions = [getattr(last, "instructions", None) for last in ctx.messages[-1:]]
+    return [said, instructions, ctx.model.model_name, _loops.outline(ctx.deps)]
 
 
 def _place(ctx: RunContext[Any], call_id: str | None) -> JSON:
