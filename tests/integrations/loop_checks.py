@@ -34,6 +34,7 @@ def execute(body, answers=(), deploy=lambda: None):
                     assert not (await run.status()).has_ended, await run.result()
                     await asyncio.sleep(1)
                 await has_status(run, "waiting")
+                PROGRAM["question"] = questions[0].value
                 deploy()
                 await client.answer(questions[0].id, answer)
             result = await run.result()
@@ -137,6 +138,11 @@ class LoopChecks:
         options = {"asks": True}
         execute(lambda _: self.say("buy", **options), answers=[False], deploy=lambda: options.update(asks=False))
         assert list(world.bank.values()) == [9, 9]
+
+    def test_nobody_is_asked_about_a_call_that_happened_before_a_deploy_added_its_approval(self):
+        versions = iter([False, True])
+        assert execute(lambda _: self.say("buy", asks=next(versions))) == "done: buy"
+        assert set(world.begun.values()) == {1}
 
     def test_a_subagent_is_durable_and_silent(self):
         async def pay(amount: int) -> str:

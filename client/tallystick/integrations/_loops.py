@@ -40,6 +40,7 @@ from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import step_function
 from tallystick.runs.step_limit import StepLimit
+from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import POOL_TASK, PoolTask
 from tallystick.workflows.emit import emit, usage
 from tallystick.workflows.execution import execution_of
@@ -154,9 +155,12 @@ class Loop:
 
     def has_begun(self, label: str, place: JSON) -> bool:
         """Return whether an earlier execution has stored this call, with or without its result."""
+        return self._stored(label, place) is not None
+
+    def _stored(self, label: str, place: JSON) -> StoredCall | None:
         scope = _scope()
         digest = call_digest(label, scope.inside, {"loop": self.id, "place": place})
-        return call_name(scope.run.name, label, digest, 1) in scope.run.replay.stored.by_name
+        return scope.run.replay.stored.by_name.get(call_name(scope.run.name, label, digest, 1))
 
     def emit(self, text: str) -> None:
         """Add a model's text to the run's output, unless this is a subagent, which writes for another model."""
@@ -182,6 +186,9 @@ class Loop:
         async def ask() -> object:
             return await cast("Any", _scope().run.given_agent).ask({"tool": tool, "arguments": arguments})
 
+        made = None if self.has_begun(f"approval/{tool}", place) else self._stored(f"tool/{tool}", place)
+        if made and made.step and made.step.is_completed and made.id not in _scope().asked:
+            return True  # A deploy has added the approval since that call, which no answer could undo.
         return await self.call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True) is True
 
 

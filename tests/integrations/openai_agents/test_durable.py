@@ -389,3 +389,9 @@ def test_runs_with_equal_prompts_for_two_customers_do_not_swap():
 
     with pytest.raises(tallystick.Invalid, match="in another order"):
         execute(body)
+
+
+def test_an_approval_shows_a_very_large_integer_exactly():
+    agent = bot().clone(model=calling("refund", {"amount": 2**70 + 1}))
+    execute(lambda _: answer(agent), [False])
+    assert str(2**70 + 1) in str(PROGRAM["question"])

@@ -281,7 +281,8 @@ async def _needs_approval(tool: FunctionTool, context: ToolContext[Any]) -> bool
 
 def _parsed(arguments: str) -> JSON:
     with suppress(ValueError):
-        return cast("JSON", orjson.loads(arguments or "{}"))
+        if (parsed := orjson.loads(text := arguments or "{}")) == json.loads(text):  # It rounds very large integers.
+            return cast("JSON", parsed)
     return arguments
 
 
