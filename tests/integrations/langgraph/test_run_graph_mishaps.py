@@ -261,7 +261,7 @@ async def test_a_node_with_model_and_tool_warns_and_keeps_the_key(ann, caplog):
         """Charges."""
         count(tallystick.current_run().effect_key)
 
-    model = Script(replies=[AIMessage("", tool_calls=[{"name": "charge", "args": {}, "id": id_}]) for id_ in "ab"])
+    model = Script(replies=[AIMessage("", tool_calls=[{"name": "charge", "args": {}, "id": id_}]) for id_ in "abc"])
 
     async def both(state):
         await charge.ainvoke((await model.ainvoke("go")).tool_calls[0])
@@ -270,7 +270,7 @@ async def test_a_node_with_model_and_tool_warns_and_keeps_the_key(ann, caplog):
     run = await suspended(await start(ann, chain(both=both).compile()))
     await approve(ann)
     await run.result(timeout_s=60)
-    assert (len(EVENTS), len(set(EVENTS))) == (2, 1)
+    assert (len(EVENTS), len(set(EVENTS))) == (3, 1)
     assert "will repeat that call" in caplog.text
 
 

@@ -112,7 +112,7 @@ def test_a_changed_interrupt_is_asked_again():
 
 
 def test_an_approval_does_not_count_for_another_draft():
-    model = FakeListChatModel(responses=["a", "a", "b", "c"])
+    model = FakeListChatModel(responses=["a", "a", "a", "b", "c"])
 
     async def send():
         return interrupt((await model.ainvoke("Write")).text) and count("sent")
@@ -186,3 +186,30 @@ def test_runs_with_equal_prompts_for_two_customers_do_not_swap():
 
     with pytest.raises(tallystick.Invalid, match="in another order"):
         execute(body)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_an_answer_is_checked_again_after_a_later_question_and_beside_a_model(is_nested):
+    async def offer():
+        await Model().ainvoke("hello", stream=True)
+        price = world.begun["rise"]
+        return [price, interrupt(price), interrupt("Sure?")]
+
+    def agree(question):
+        return question.value
+
+    inner = sequence(offer)
+    deploy(sequence(lambda: inner.ainvoke({"log": []})) if is_nested else inner)
+    assert "[1, 1, 'new']" in str(outcome(job, answers=[agree, lambda _: count("rise") and "old", agree, "new"]).result)
+
+
+def test_an_answer_is_checked_again_in_a_retry():
+    async def offer():
+        agreed = interrupt(price := world.begun["attempt"])
+        if count("attempt") == 1:
+            raise ConnectionError
+        return [price, agreed]
+
+    deploy(sequence(offer))
+    assert outcome(job, answers=[lambda question: question.value] * 2).result == [[1, 1]]

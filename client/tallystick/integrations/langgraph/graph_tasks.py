@@ -98,7 +98,6 @@ class GraphTasks(BaseCallbackHandler):
     Attributes:
         failed: by the id of each error, the error and the innermost part that it has ended.
         interrupted_steps: the ids of the interrupts that were raised inside a step.
-        interrupts_after_calls: the ids of those whose tasks will repeat a call of a model or tool.
         finished_with_tools: the ids of the finished tasks that have called a tool.
         mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
     """
@@ -109,7 +108,6 @@ class GraphTasks(BaseCallbackHandler):
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
         self.interrupted_steps: Final[set[str]] = set()
         self.finished_with_tools: Final[set[str]] = set()
-        self.interrupts_after_calls: Final[set[str]] = set()
         self.mixes_answers = False
         self._new_failures: set[str] = set()
         self._displaced: set[str] = set()
@@ -383,7 +381,6 @@ class GraphTasks(BaseCallbackHandler):
             calls = [each for each in [*part.results] if each.label == "model" or not part.has_asking_tool]
             seen = [content_digest(part.results[each]) for each in calls]
             self._on_loop(lambda: [self._add("result", each.scope.inside, seen=seen) for each in calls])
-            self.interrupts_after_calls.update(each.id for each in error.args[0] if part.has_results)
         if error is None and not part.is_in_step:
             self._parts.get(part.ns, part).has_results = True
             if part.has_tools:

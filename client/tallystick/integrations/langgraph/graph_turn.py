@@ -11,7 +11,7 @@ import itertools
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypedDict, cast
+from typing import Any, Final, TypeAlias, TypedDict, cast
 
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
@@ -114,13 +114,18 @@ async def run_graph(
 
 
 class _Asked(TypedDict):
-    """An interrupt as it is stored. Ids can repeat, so `key` adds its task's number of answers and a digest."""
+    """An interrupt as it is stored. Ids can repeat, so `key` adds the `count` of its task's answers and a digest."""
 
     key: str
     task: str
+    count: int
     is_in_step: bool
     value: Any
     schema: Any
+
+
+_Answer: TypeAlias = tuple[str, object]
+"""The key of an interrupt, and its answer."""
 
 
 class _Turn:
@@ -137,7 +142,8 @@ class _Turn:
         self._scope, self._loop, self._options, self._config, self._context = scope, loop, options, config, context
         self._execution = cast("Execution", scope.run.execution)
         self._name = digest_of([scope.run.name, scope.inside, loop.id])
-        self._saver = parts_of(saver).for_workflow(self._before_write, check_subgraph)
+        self._checked_answers: dict[str, int] = {}
+        self._saver = parts_of(saver).for_workflow(self._before_write, check_subgraph, self._checked_answers)
         counts = {name: _value_of_turn(self._name) for name in _RUN_COUNTS & graph.channels.keys()}
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
         self._stored_tasks: set[str] = set()
@@ -156,13 +162,13 @@ class _Turn:
         self._thread_id, self._start, self._owner, name = await call("graph.begin", 0, begin)
         if name != self._graph.get_name():
             raise Invalid(f"this turn began with a graph named {name!r}. Bring that name back and retry the run")
-        answers: dict[str, Any] = {}
-        in_steps, times, compares = set[str](), Counter[str](), False
+        answers: dict[str, list[_Answer]] = {}
+        in_steps, times = set[str](), Counter[str]()
         for number in itertools.count():
-            end = await call("graph.run", number, partial(self._advance, given, answers, compares=compares))
+            end = await call("graph.run", number, partial(self._advance, given, answers))
             if not (asked := end["interrupts"]):
                 break
-            compares, places = end["compares"], {each["key"].rpartition(":")[0]: each["task"] for each in asked}
+            places = {each["key"].rpartition(":")[0]: each["task"] for each in asked}
             times.update(places.keys())
             if any(times[place] > _TIMES_ASKED for place in places):
                 raise Invalid("an interrupt has another value each time, so no answer fits it. Compute it in a step")
@@ -173,7 +179,9 @@ class _Turn:
                 )
             in_steps.update(each["task"] for each in asked if each["is_in_step"])
             calls = [call("graph.interrupt", [number, at], partial(self._ask, each)) for at, each in enumerate(asked)]
-            answers = dict(zip([each["key"] for each in asked], await asyncio.gather(*calls), strict=True))
+            for each, answer in zip(asked, await asyncio.gather(*calls), strict=True):
+                # The answers after a changed question no longer count.
+                answers.setdefault(each["task"], [])[each["count"] :] = [(each["key"], answer)]
         return await self._output(end["checkpoint"])
 
     async def _owner_of(self, thread_id: str, metadata: Mapping[str, object]) -> str:
@@ -191,20 +199,28 @@ class _Turn:
     async def _ask(self, asked: _Asked) -> object:
         return await cast("Agent", self._scope.run.given_agent).ask(asked["value"], response_schema=asked["schema"])
 
-    async def _advance(self, given: object, answers: Mapping[str, Any], *, compares: bool) -> dict[str, Any]:
-        """Run the graph until it ends or has new interrupts. Each of its parts has its own number of attempts."""
+    async def _advance(self, given: object, answers: Mapping[str, list[_Answer]]) -> dict[str, Any]:
+        """Run the graph until it ends or has new interrupts. Each of its parts has its own number of attempts.
+
+        `interrupt` doesn't show its value once it has an answer. So whenever a task starts again, it has to raise each
+        of its interrupts anew, and gets the answer only if it still asks the same.
+        """
         scope, failures = cast("Scope", CURRENT.get()), Counter[str]()
         if answers:
             await scope.run.replay.log.store_begin(scope.inside)
-        # An answer that the graph has stored would count for its next interrupt, so in doubt it has to ask again first.
-        # That is also the only way to see whether it still asks the same.
-        due = [*answers] if scope.attempt == 1 and not compares else []
+        unused: dict[str, object] = {}
+        due: list[str] = []
         limit, first = {**(self._graph.config or {}), **self._config}.get("recursion_limit"), self._checkpoints
         while True:
             # LangGraph counts anew in each attempt. The input takes two checkpoints.
             if isinstance(limit, int) and self._checkpoints - first >= limit + 2:
                 raise GraphRecursionError(f"the graph has reached its recursion_limit of {limit} without ending")
-            resume: object = Command(resume={key.partition(":")[0]: answers[key] for key in due}) if due else None
+            self._checked_answers.clear()
+            if due:
+                self._checked_answers.update(self._origins.values())
+            else:
+                unused = dict(itertools.chain.from_iterable(answers.values()))
+            resume: object = Command(resume={key.partition(":")[0]: unused.pop(key) for key in due}) if due else None
             value = resume if await self._has_begun() else await self._with_tool_results(given)
             tasks = GraphTasks(scope, self._name, self._options)
             try:
@@ -214,14 +230,13 @@ class _Turn:
                     raise
                 due = []
                 continue
-            if due or not (due := [each["key"] for each in asked if each["key"] in answers]):
+            if not (due := [each["key"] for each in asked if each["key"] in unused]):
                 break
         state = await self._state()
         self._check_own(state.metadata or {}, may_be_edited=True)
         if state.next and not asked:
             raise _breakpoint_error()
-        compares = bool(self._raised.keys() - tasks.interrupts_after_calls)  # `tasks` compares such calls instead.
-        return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked, "compares": compares}
+        return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked}
 
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
         self._raised, self._origins = {}, {}
@@ -248,7 +263,9 @@ class _Turn:
             question, (task, count) = interrupts.question_of(self._saver.serde, place, raised), self._origins[id_]
             schema, is_in_step = interrupts.schema_with_yes_and_no(question), id_ in tasks.interrupted_steps
             key = f"{id_}:{count}:{content_digest(raised.value)}"
-            asked.append(_Asked(key=key, task=task, is_in_step=is_in_step, value=question.value, schema=schema))
+            asked.append(
+                _Asked(key=key, task=task, count=count, is_in_step=is_in_step, value=question.value, schema=schema)
+            )
         return asked
 
     async def _pause(self, error: Exception, tasks: GraphTasks, failures: Counter[str]) -> bool:

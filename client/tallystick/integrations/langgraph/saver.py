@@ -66,7 +66,7 @@ class SaverParts(NamedTuple):
     in_flight: InFlight
     running_tasks: RunningTasks
     stored_values: Callable[[Client, Place, str], Awaitable[Sequence[object]]]
-    for_workflow: Callable[[BeforeWrite, Callable[[str], None]], TallystickSaver]
+    for_workflow: Callable[[BeforeWrite, Callable[[str], None], Mapping[str, int]], TallystickSaver]
 
 
 class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
@@ -107,6 +107,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         self._asks = questions
         self._before_write: BeforeWrite | None = None
         self._before_read: Callable[[str], None] = lambda _ns: None
+        self._checked_answers: Mapping[str, int] | None = None
         self._cache = Cache()
         self._histories: Recent[deltas.Known] = Recent()
         self._in_flight = InFlight()
@@ -413,10 +414,18 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             self._connection, self._names, self._in_flight, self._running_tasks, self._stored_values, self._for_workflow
         )
 
-    def _for_workflow(self, before_write: BeforeWrite, before_read: Callable[[str], None]) -> TallystickSaver:
-        """Return a saver that shares everything with this one, but leaves the questions to a workflow."""
+    def _for_workflow(
+        self, before_write: BeforeWrite, before_read: Callable[[str], None], checked_answers: Mapping[str, int]
+    ) -> TallystickSaver:
+        """Return a saver that shares everything with this one, but leaves the questions to a workflow.
+
+        Args:
+            checked_answers: by task, how many of its stored answers a graph may see.
+        """
         saver = copy.copy(self)
-        vars(saver).update(_asks=False, _before_write=before_write, _before_read=before_read)
+        vars(saver).update(
+            _asks=False, _before_write=before_write, _before_read=before_read, _checked_answers=checked_answers
+        )
         return saver
 
     async def _after_writes(
@@ -479,6 +488,13 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         loaded = self._tuple(place, found)
         for name, channel in found.channels.items():
             channel.value = values.after_loading(self.serde, channel.value, loaded.checkpoint["channel_values"][name])
+        if (checked := self._checked_answers) is not None:
+            pending = [
+                (task, name, value[: checked[task]] if name == RESUME else value)
+                for task, name, value in loaded.pending_writes or ()
+                if name != RESUME or checked.get(task)
+            ]
+            loaded = loaded._replace(pending_writes=pending)
         return loaded._replace(config=config_of(place, parent_id(found.id, found.newest)))
 
     def _begin(self, place: Place, config: RunnableConfig, run: runs.Run) -> None:
