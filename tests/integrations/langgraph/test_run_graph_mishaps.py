@@ -14,6 +14,7 @@ from langchain_core.messages import AIMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import tool
 from langgraph.errors import GraphRecursionError
+from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import RetryPolicy, interrupt
@@ -285,3 +286,17 @@ async def test_a_retry_policy_around_a_subgraph_warns(ann, caplog):
 async def test_a_builder_is_refused(ann):
     with pytest.raises(tallystick.Invalid, match="compile"):
         await turn(ann, chain(reply=say("ok")))
+
+
+async def test_a_blocking_node_does_not_swap_the_results_of_its_tasks(ann):
+    @task
+    def echo(text):
+        return text
+
+    def node(state):
+        for text in "ab" if count("node") == 1 else "ba":
+            assert echo(text).result() == text
+        raise ConnectionError
+
+    with pytest.raises(tallystick.Invalid, match="another order"):
+        await turn(ann, chain(node=node).compile())

@@ -55,7 +55,7 @@ def test_overlapping_chains_of_tasks_warn(is_wrapped, caplog):
     warn_once.cache_clear()
     deploy(sequence(lambda: asyncio.gather(*map(task(chain) if is_wrapped else chain, [1, 3]))))
     outcome(job)
-    assert ("swaps their results" in caplog.text) != is_wrapped
+    assert ("match their results" in caplog.text) != is_wrapped
 
 
 def test_a_renamed_graph_fails_until_its_name_is_back():
@@ -213,3 +213,59 @@ def test_an_answer_is_checked_again_in_a_retry():
 
     deploy(sequence(offer))
     assert outcome(job, answers=[lambda question: question.value] * 2).result == [[1, 1]]
+
+
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize("kind", ["one function", "two functions", "two functions in a subgraph"])
+def test_tasks_never_swap_their_results_or_pay_again(kind):
+    async def work(at):
+        await pay(9)
+        return at
+
+    async def one(at):
+        await asyncio.sleep((at + varies * count(at)) % 2)
+        if kind == "one function":
+            assert await task(work)(at) == at
+        else:
+            await [first, second][at]()
+
+    @task
+    async def first():
+        await work(0)
+
+    @task
+    async def second():
+        await work(1)
+
+    async def both():
+        await asyncio.gather(one(0), one(1))
+        return interrupt("Go on?")
+
+    inner = sequence(both)
+    deploy(sequence(lambda: inner.ainvoke({"log": []})) if "subgraph" in kind else inner)
+    varies = False
+    assert "yes" in str(outcome(job, answers=["yes"]).result)
+    varies = True
+    with pytest.raises(tallystick.Invalid, match="another order"):
+        outcome(job, answers=["yes"])
+    assert len(world.bank) == 2
+
+
+def test_a_loop_of_tasks_may_change_its_argument_but_is_refused_in_a_subgraph(caplog):
+    @task
+    async def length(items):
+        return len(items)
+
+    async def grow():
+        items = []
+        while len(items) < 3:
+            items.append(await length(items))
+        return interrupt("Go on?") and items
+
+    warn_once.cache_clear()
+    deploy(inner := sequence(grow))
+    assert outcome(job, answers=[True]).result == [[0, 1, 2]]
+    assert "another input" not in caplog.text
+    deploy(sequence(lambda: inner.ainvoke({"log": []})))
+    with pytest.raises(tallystick.Invalid, match="more than once"):
+        outcome(job)

@@ -31,13 +31,14 @@ from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops import LoopOptions
 from tallystick.integrations.langgraph.effect_inputs import content_digest
+from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
-from tallystick.runs.scope import Caller, Scope
+from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import Execution
@@ -99,6 +100,7 @@ class GraphTasks(BaseCallbackHandler):
         failed: by the id of each error, the error and the innermost part that it has ended.
         interrupted_steps: the ids of the interrupts that were raised inside a step.
         finished_with_tools: the ids of the finished tasks that have called a tool.
+        unstored_starts: the `@task` calls that have to wait until their places are stored.
         mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
     """
 
@@ -110,7 +112,10 @@ class GraphTasks(BaseCallbackHandler):
         self.finished_with_tools: Final[set[str]] = set()
         self.mixes_answers = False
         self._new_failures: set[str] = set()
-        self._displaced: set[str] = set()
+        self.unstored_starts: Final[set[UUID]] = set()
+        self._order = StartOrder(scope.run.replay.notes)
+        self._arguments: dict[str, list[Start]] = {}
+        """By the `ns` of a task, the arguments of its `@task` calls."""
         self._interrupted: dict[str, Part] = {}
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
         self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
@@ -160,16 +165,54 @@ class GraphTasks(BaseCallbackHandler):
         """Refuse to continue a subgraph with the input of another. LangGraph knows them only by their order."""
         if (task := self._parts.get(ns) or self._parts.get(ns.rpartition("|")[0])) is None:
             return
-        digest = content_digest([task.ns, given])
-        before = note.value["input"] if (note := self._note("subgraph", ns)) else digest
-        if digest in self._displaced or (before != digest and self._note("input", digest)):
-            task.refusal = Invalid(f"{task.label} starts its subgraphs in another order than before. Give each a Send")
+        self._check_order(task, start := Start(digest_of(["subgraph", task.ns]), ns, content_digest(given)))
+        self._note_starts(start)
+
+    def check_arguments(self, given: object) -> None:
+        """Do the same for a call of a `@task`, before its caller can get a stored result."""
+        if task := self._parts.get(self._caller({})[0].ns):
+            calls = self._arguments.setdefault(task.ns, [])
+            calls.append(Start(digest_of(["arguments", task.ns]), str(len(calls)), content_digest(given)))
+            self._check_order(task, calls[-1])
+
+    def _check_function(self, run_id: UUID, task: Part, label: str, number: int) -> None:
+        """Check the name of a `@task` that really starts. At another place, it would be repeated with a new key."""
+        if arguments := self._arguments.get(task.ns, [])[number : number + 1]:
+            other = arguments[0]
+        elif not self._order.is_only_one(other := Start(digest_of([label, task.ns]), str(number), "")):
+            task.refusal = Invalid(
+                f"{task.label} calls {label} more than once. In a subgraph or with a cache, run_graph can't see "
+                "whether a replay swaps those results. Make that function a step, or give each call a Send"
+            )
+        start = Start(digest_of(["function", task.ns]), str(number), digest_of([label, other.digest]))
+        self._check_order(task, start)
+        if self._note_starts(start, other):
+            self.unstored_starts.add(run_id)
+
+    def _check_order(self, task: Part, start: Start) -> None:
+        if self._order.has_moved(start):
+            task.refusal = Invalid(
+                f"{task.label} starts its subgraphs or @task calls in another order than before, so LangGraph would "
+                "swap their results. Give each a Send, or use steps"
+            )
+        if task.refusal:
             raise task.refusal
-        if note is None:
-            self._on_loop(lambda: (self._add("subgraph", ns, input=digest), self._add("input", digest)))
-        elif before != digest:
-            self._displaced.add(before)
-            warn_once(f"{task.label} gives a subgraph another input than before, but gets the result for the old one")
+        if self._order.has_changed(start):
+            warn_once(f"{task.label} gives a subgraph or @task another input than before, but may get the old result")
+
+    def _note_starts(self, *starts: Start) -> bool:
+        if new := self._order.add(*starts):
+            self._on_loop(lambda: self._order.note(new))
+        return bool(new)
+
+    async def store_start(self, run_id: UUID) -> None:
+        """Store the place of a `@task` before it can have an effect, since its key follows from that place."""
+        if run_id in self.unstored_starts:
+            self.unstored_starts.remove(run_id)
+            with outside_runs(), self._execution.suspension.reaching_store():
+                await asyncio.wrap_future(
+                    asyncio.run_coroutine_threadsafe(self._run.replay.notes.write(), self._run.loop)
+                )
 
     def on_chain_start(self, *args: Any, run_id: UUID, **event: Any) -> None:
         _serialized, inputs = args
@@ -183,8 +226,11 @@ class GraphTasks(BaseCallbackHandler):
                 "their results once that step is skipped. Remove @step, since their tasks are durable already"
             )
         else:
-            self._begin(run_id, parent, part := self._task(outer, metadata), None)
-            if metadata["langgraph_path"][-1] is True:
+            part, path = self._task(outer, metadata), metadata["langgraph_path"]
+            if is_function := path[-1] is True:
+                self._check_function(run_id, self._parts[parent.ns], part.label, path[2])
+            self._begin(run_id, parent, part, None)
+            if is_function:
                 self._begin_function(run_id, part)
 
     def _begin_function(self, run_id: UUID, part: Part) -> None:
@@ -199,7 +245,7 @@ class GraphTasks(BaseCallbackHandler):
         elif part.parent and part.parent.has_uneven_tasks:
             warn_once(
                 f"{part.label} starts when only some @task calls before it have ended. If their order varies, a "
-                "replay swaps their results. Put each chain of calls into a @task of its own, or use steps"
+                "replay can't match their results. Put each chain of calls into a @task of its own, or use steps"
             )
 
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **event: Any) -> None:
@@ -417,6 +463,29 @@ class Settling(BaseCallbackHandler):
 
     async def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         await self._tasks.settle(run_id, error)
+
+
+class StoringStarts(BaseCallbackHandler):
+    """Holds back a `@task` until its place is stored."""
+
+    run_inline = raise_error = ignore_llm = ignore_chat_model = True
+
+    def __init__(self, tasks: GraphTasks) -> None:
+        self._tasks = tasks
+
+    @property
+    def ignore_chain(self) -> bool:
+        return not self._tasks.unstored_starts  # Blocking code would make an event loop for each call.
+
+    async def on_chain_start(self, *_: Any, run_id: UUID, **_event: Any) -> None:
+        await self._tasks.store_start(run_id)
+
+
+def check_task_call(*args: object, **kwargs: object) -> str:
+    """Act as the key function of a graph without a cache. Nothing else sees a finished `@task`'s arguments in time."""
+    if tasks := _RUNNING.get():
+        tasks.check_arguments([args, kwargs])
+    return ""
 
 
 def check_subgraph(ns: str) -> None:

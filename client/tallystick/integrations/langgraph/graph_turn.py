@@ -19,7 +19,7 @@ from langchain_core.runnables.config import merge_configs
 from langgraph.channels import LastValue
 from langgraph.errors import GraphRecursionError
 from langgraph.pregel import Pregel
-from langgraph.types import Command, Interrupt, Send, StateSnapshot
+from langgraph.types import CachePolicy, Command, Interrupt, Send, StateSnapshot
 from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
@@ -30,7 +30,13 @@ from tallystick.integrations._loops import ONE_ATTEMPT, Loop, LoopOptions, Price
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
-from tallystick.integrations.langgraph.graph_tasks import GraphTasks, Settling, check_subgraph
+from tallystick.integrations.langgraph.graph_tasks import (
+    GraphTasks,
+    Settling,
+    StoringStarts,
+    check_subgraph,
+    check_task_call,
+)
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
 from tallystick.runs.current import CURRENT
@@ -146,6 +152,8 @@ class _Turn:
         self._saver = parts_of(saver).for_workflow(self._before_write, check_subgraph, self._checked_answers)
         counts = {name: _value_of_turn(self._name) for name in _RUN_COUNTS & graph.channels.keys()}
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
+        if graph.cache is None:
+            self._graph.cache_policy = CachePolicy(key_func=check_task_call)
         self._stored_tasks: set[str] = set()
         self._checkpoints = 0
         self._thread_id = self._start = self._owner = ""
@@ -241,7 +249,9 @@ class _Turn:
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
         self._raised, self._origins = {}, {}
         own: RunnableConfig = {"metadata": {_TURN: self._name, _OWNER: self._owner}}
-        config = merge_configs(self._config, self._at(), own, {"callbacks": [Settling(tasks), tasks]})
+        config = merge_configs(
+            self._config, self._at(), own, {"callbacks": [Settling(tasks), tasks, StoringStarts(tasks)]}
+        )
         async with tasks.running():  # The mode "messages" makes models stream, and `tasks` emits their tokens.
             stream = self._graph.astream(
                 value, config, context=self._context, stream_mode="messages", durability="sync"
