@@ -50,7 +50,7 @@ from tallystick._rpc.call_limits import DEFAULT_PATIENCE_S, REFERENCES_KEPT
 from tallystick._shared.calls import ClientCalls
 from tallystick._shared.paged_read import PagedRead
 from tallystick._util.must_await import must_await
-from tallystick.agents import checkpoints, reads, removal, writes
+from tallystick.agents import checkpoints, graph_threads, reads, removal, writes
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream
 from tallystick.agents.reads import Parts, PartsRead, count
 from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, Reason, StaleOwner, TallystickError
@@ -1881,9 +1881,11 @@ class Agent:
         """
         if not wait_s >= 0:
             raise Invalid("wait_s must be at least 0 seconds", metadata={"field": "wait_s"})
+        threads = await graph_threads.find(self.client, self.name, timeout_s)
         erasure = await removal.erase(self._writer, idempotency_key, timeout_s)
         self._forget_log()
-        return await erasure.result(wait_s)
+        others = await graph_threads.erase(self.client, self.name, threads, wait_s, timeout_s)
+        return graph_threads.combined(await erasure.result(0 if others else wait_s), others)
 
     # These parts are made at their first use: programs make an object for each call, and only the garbage collector
     # frees one that its parts refer to.

@@ -269,3 +269,31 @@ def test_a_loop_of_tasks_may_change_its_argument_but_is_refused_in_a_subgraph(ca
     deploy(sequence(lambda: inner.ainvoke({"log": []})))
     with pytest.raises(tallystick.Invalid, match="more than once"):
         outcome(job)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize(("name", "is_deleted"), [("ann", False), ("chat/" + "a" * 100, True)])
+def test_erasing_an_agent_erases_its_threads_and_no_others(name, is_deleted):
+    async def scenario(_cluster, client):
+        async def turn(agent, **options):
+            deploy(sequence(lambda: sequence(lambda: charge(9)).ainvoke({"log": []})), **options)
+            async with client.worker(job):
+                await (await client.agent(agent).start(job)).result()
+
+        async def names():
+            return {each.name async for each in client.agents()}
+
+        await turn(f"{name}/other")
+        others = await names()
+        await turn(name)
+        await turn(name, key="side")
+        if is_deleted:
+            await client.agent(name).delete()
+        assert (await client.agent(name).erase(idempotency_key="once")).is_complete
+        assert await names() == others
+        await turn(name)
+        again = await names()
+        await client.agent(name).erase(idempotency_key="once")
+        assert await names() == again
+
+    simulate(scenario)

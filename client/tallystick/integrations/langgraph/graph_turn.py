@@ -24,6 +24,7 @@ from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
 from tallystick._model.log import MAIN
+from tallystick._model.thread_names import owner_mark
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
 from tallystick.integrations._loops import ONE_ATTEMPT, Loop, LoopOptions, Price, StepOptions, open_loop, outline
@@ -193,7 +194,7 @@ class _Turn:
         return await self._output(end["checkpoint"])
 
     async def _owner_of(self, thread_id: str, metadata: Mapping[str, object]) -> str:
-        """If the thread is named after the agent, return an id that lasts until that agent is deleted."""
+        """If the thread is named after the agent, mark it and return an id that lasts until the agent is deleted."""
         run, agent = self._scope.run, cast("Agent", self._scope.run.given_agent)
         if agent.branch != MAIN or not f"{thread_id}/".startswith(f"{agent.name}/"):
             return ""
@@ -202,6 +203,10 @@ class _Turn:
             owner = str(await run.replay.log.step(once_name("langgraph.owner", ()), new, repeats=True))
         if (last := str(metadata.get(_OWNER))) != owner and last.startswith(f"{agent.name} "):
             raise Conflict(f"a deleted agent has left thread {thread_id!r}. Call the saver's delete_thread, then retry")
+        if last != owner:
+            parts = parts_of(self._saver)
+            mark = owner_mark(parts.names.thread(thread_id), agent.name)
+            await parts.connection.call(lambda client: client.agent(mark).update({"agent": agent.name}))
         return owner
 
     async def _ask(self, asked: _Asked) -> object:

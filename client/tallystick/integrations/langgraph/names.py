@@ -3,6 +3,7 @@
 PREFIX/THREAD/graph              the checkpoints of the graph
 PREFIX/THREAD/subgraph/NS        those of one namespace of a subgraph
 PREFIX/THREAD/claim              only a lease, which a run holds while it resumes the thread (`claims.py`)
+PREFIX/THREAD/owner-DIGEST       marks a thread that is erased with the agent of its workflow (`graph_turn.py`)
 .../kept-RANDOM                  older checkpoints of either, after others were removed (`removal.py`)
 .../effects-DIGEST               the steps that ran under one checkpoint, and their calls (`effects.py`)
 """
@@ -16,9 +17,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from tallystick._model.names import quote
+from tallystick._model.thread_names import THREADS
 from tallystick.errors import Invalid, Reason
 
-PREFIX: Final = "langgraph/"
+PREFIX: Final = THREADS
 PREFIX_CHARS: Final = 40
 KEPT: Final = "/kept-"
 EFFECTS: Final = "/effects-"

@@ -1,0 +1,24 @@
+"""The names by which an erasure finds the LangGraph threads that `run_graph` has named after an agent."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tallystick._model.digests import digest_of
+from tallystick._model.names import quote
+
+THREADS: Final = "langgraph/"
+"""The default prefix of the agents that hold threads."""
+
+_UNCUT_CHARS: Final = 38
+"""The name of a thread keeps so many characters of its quoted id, however long that is."""
+
+
+def prefix_of_threads(agent: str) -> str:
+    """Return a prefix of all threads whose ids begin with an agent's name."""
+    return THREADS + quote(agent)[:_UNCUT_CHARS]
+
+
+def owner_mark(thread: str, agent: str) -> str:
+    """Return the name of the agent which marks the thread with this prefix as an agent's own. No copy has that mark."""
+    return f"{thread}owner-{digest_of([thread, agent])}"
