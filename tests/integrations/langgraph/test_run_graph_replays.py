@@ -216,8 +216,15 @@ def test_an_answer_is_checked_again_in_a_retry():
 
 
 @pytest.mark.long(keep=2)
-@pytest.mark.parametrize("kind", ["one function", "two functions", "two functions in a subgraph"])
+@pytest.mark.parametrize("kind", ["one function", "two functions", "objects", "two functions in a subgraph"])
 def test_tasks_never_swap_their_results_or_pay_again(kind):
+    class Parcel:
+        def __init__(self, number):
+            self.number = number
+
+    async def ship(parcel):
+        await work(parcel.number)
+
     async def work(at):
         await pay(9)
         return at
@@ -226,6 +233,8 @@ def test_tasks_never_swap_their_results_or_pay_again(kind):
         await asyncio.sleep((at + varies * count(at)) % 2)
         if kind == "one function":
             assert await task(work)(at) == at
+        elif kind == "objects":
+            await task(ship)(Parcel(at))
         else:
             await [first, second][at]()
 

@@ -29,7 +29,7 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid, TallystickError
-from tallystick.integrations._loops import LoopOptions
+from tallystick.integrations._loops import LoopOptions, outline
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
@@ -484,7 +484,7 @@ class StoringStarts(BaseCallbackHandler):
 def check_task_call(*args: object, **kwargs: object) -> str:
     """Act as the key function of a graph without a cache. Nothing else sees a finished `@task`'s arguments in time."""
     if tasks := _RUNNING.get():
-        tasks.check_arguments([args, kwargs])
+        tasks.check_arguments([[*kwargs], *map(_argument, [*args, *kwargs.values()])])
     return ""
 
 
@@ -493,6 +493,11 @@ def check_subgraph(ns: str) -> None:
     if (tasks := _RUNNING.get()) and (given := _LAST_INPUT.get()):
         _LAST_INPUT.set(None)
         tasks.check_input(ns, given)
+
+
+def _argument(value: object) -> object:
+    """Return a digest of an argument, or its fields if it is an object that can't be converted to JSON."""
+    return outline(value) if (digest := content_digest(value)) == content_digest(None) else digest
 
 
 def _innermost(part: Part, entered: Scope) -> Scope:
