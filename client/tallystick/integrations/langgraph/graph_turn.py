@@ -216,7 +216,7 @@ class _Turn:
         """Run the graph until it ends or has new interrupts. Each of its parts has its own number of attempts.
 
         `interrupt` doesn't show its value once it has an answer. So whenever a task starts again, it has to raise each
-        of its interrupts anew, and gets the answer only if it still asks the same.
+        of its interrupts once more, and gets the answer only if it still asks the same.
         """
         scope, failures = cast("Scope", CURRENT.get()), Counter[str]()
         if answers:
