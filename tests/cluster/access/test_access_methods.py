@@ -173,6 +173,7 @@ async def openings(node):
         "GetPayload": {**IN, "id": bytes.fromhex(payload.id)},
         "Presence": PRESENCE,
         "Pull": {"context": {**IN, "name": "large"}},
+        "ReadForRun": {"context": {**IN, "name": "large"}},
         "Sync": SYNC,
         "Watch": {**WATCH, "agent": "one"},
         "WatchChanged": {**IN, "observed": {"logs": [{"agent": "one", "seq": 999}]}},
