@@ -350,6 +350,19 @@ def test_a_tool_that_waits_changes_a_session_once():
     assert execute(body) == 1
 
 
+def test_a_replay_neither_saves_nor_takes_a_run_state_again():
+    async def body(agent):
+        session = TallystickSessions(agent.client).session("paused")
+        before = await session.get_run_state()
+        await session.save_run_state({"z": 1, "a": 2})
+        await agent.sleep(60)
+        taken = await session.pop_run_state()
+        await agent.sleep(60)
+        return [before, list(taken), await session.get_run_state()]
+
+    assert execute(body) == [None, ["z", "a"], None]
+
+
 def test_a_refusal_that_only_the_model_gets_is_logged(caplog):
     async def pay(amount: int) -> None:
         await tallystick.current_run().agent.compact(before=amount)

@@ -119,7 +119,7 @@ class TallystickSession:
     """A `Session` of the OpenAI Agents SDK, with a place for a paused run. Created by `TallystickSessions.session`.
 
     Every method may raise `Unavailable` (nothing happened), and a write `Undecided` (it may have been applied). As in
-    the SDK's own sessions, a write that is cancelled finishes first. A workflow's replay repeats no call about items.
+    the SDK's own sessions, a write that is cancelled finishes first. A workflow's replay repeats none of the calls.
 
     Attributes:
         agent_name: the agent that holds the session, for `tallystick agent` and `Client.agent`.
@@ -190,10 +190,16 @@ class TallystickSession:
         Raises:
             Invalid: the state is not JSON.
         """
-        await await_session_mutation(self._connection.call(partial(self._save_run_state, state)))
+        if scope := _replayed_scope():
+            await self._once(scope, "save_run_state", None, lambda _: self.save_run_state(state))
+        else:
+            await await_session_mutation(self._connection.call(partial(self._save_run_state, state)))
 
     async def get_run_state(self) -> dict[str, Any] | None:
         """Return the stored run state for `RunState.from_json`, and leave it stored; None if there is none."""
+        if scope := _replayed_scope():
+            state = await self._once(scope, "get_run_state", None, lambda _: self.get_run_state())
+            return None if state is None else dict(state)
         return await self._connection.call(partial(self._run_state, remove=False))
 
     async def pop_run_state(self) -> dict[str, Any] | None:
@@ -202,6 +208,9 @@ class TallystickSession:
         Raises:
             Conflict: other writers came first 100 times.
         """
+        if scope := _replayed_scope():
+            state = await self._once(scope, "pop_run_state", None, lambda _: self.pop_run_state())
+            return None if state is None else dict(state)
         return await await_session_mutation(
             self._connection.call(
                 lambda client: read_and_write(self.agent_name, partial(self._run_state, client, remove=True))
