@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Final
 
 from tallystick._model.log import Consistency
 from tallystick._model.thread_names import THREADS, owner_mark, prefix_of_threads
-from tallystick.erasure import Erasure
 from tallystick.errors import Denied
 
 if TYPE_CHECKING:
     from tallystick._client import Client
+    from tallystick.erasure import Erasure
 
 _AT_ONCE: Final = 64
 
