@@ -68,7 +68,7 @@ TOPICS: Final = (
         "runs",
         "Runs and steps",
         "[The guide to runs](../../guides/runs.md) explains how `Agent.run` and steps work together. Most classes here "
-        "belong to [steps that you name yourself](../../guides/named-steps.md), and to turns.",
+        "belong to [steps that you name yourself](../../guides/lower-level.md#named-steps), and to turns.",
         "runs.step_decorator runs.retry _model.limit runs.questions runs.pause runs.step_values runs",
         "step is_transient GiveUp Question Step Steps Turn",
     ),
@@ -84,7 +84,7 @@ TOPICS: Final = (
     Topic(
         "leases",
         "Leases and supervisors",
-        "A lease lets one process at a time write to an agent, as [the guide](../../guides/coordination.md) explains.",
+        "A lease lets one process at a time write to an agent, as [the guide](../../guides/lower-level.md) explains.",
         "leases agents.supervisor",
         "Lease supervise Supervisor",
     ),

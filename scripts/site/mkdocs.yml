@@ -55,6 +55,7 @@ nav:
       - how-to/deploy-new-code.md
       - how-to/models.md
       - how-to/limits.md
+      - how-to/recipes.md
       - how-to/debug.md
       - how-to/folder-to-cluster.md
       - how-to/test-partitions.md
@@ -62,8 +63,7 @@ nav:
       - Durable execution:
           - guides/runs.md
           - guides/workflows.md
-          - guides/coordination.md
-          - guides/named-steps.md
+          - guides/lower-level.md
       - State:
           - guides/agents.md
           - guides/branches-and-teams.md
@@ -75,7 +75,6 @@ nav:
           - guides/secrets.md
       - Your application:
           - guides/folder.md
-          - guides/web-servers.md
           - guides/other-languages.md
           - guides/console.md
       - Testing:
@@ -132,6 +131,7 @@ nav:
           - reference/api/outbox.md
           - reference/api/data.md
           - reference/api/cluster.md
+          - reference/replay.md
           - reference/errors.md
       - Nodes:
           - reference/cli.md

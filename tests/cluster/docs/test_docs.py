@@ -50,6 +50,13 @@ LONG_PAGES: Final = {
     "docs/tutorials/agent-on-a-cluster.md",
 }
 """Pages that run whole test suites and searches, or that start several clusters."""
+FOLDER_PAGES: Final = (
+    "docs/guides/lower-level.md",
+    "docs/guides/runs.md",
+    "docs/guides/workflows.md",
+    "docs/how-to/recipes.md",
+)
+"""Pages whose blocks need neither a cluster nor the names of an earlier block."""
 RELEASED_EXAMPLES: Final = ROOT / "tests" / "released" / "examples.json"
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -71,7 +78,8 @@ def _endpoints(cluster):
     [
         pytest.param(page, marks=pytest.mark.long if page in LONG_PAGES else ())
         for page in PAGES
-        if page not in {*TLS_PAGES, *MODEL_PAGES, ENCRYPTION_PAGE, HTTP_PAGE, PRODUCTION_PAGE} and blocks(page)
+        if page not in {*TLS_PAGES, *MODEL_PAGES, *FOLDER_PAGES, ENCRYPTION_PAGE, HTTP_PAGE, PRODUCTION_PAGE}
+        and blocks(page)
     ],
 )
 async def test_every_example_of_a_page_runs(
@@ -79,6 +87,16 @@ async def test_every_example_of_a_page_runs(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     await Reader(_endpoints(plain), tmp_path).run(page)
+
+
+@pytest.mark.parametrize("page", FOLDER_PAGES)
+async def test_every_example_of_a_page_runs_as_it_is_copied(
+    page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    async with tallystick.connect("./agents") as client:
+        await client.overview()  # This starts the folder's node once for all blocks.
+        await Reader("", tmp_path).run(page, shares_names=False)
 
 
 @pytest.mark.long(keep=1)

@@ -136,13 +136,13 @@ class Reader:
         """The text with the endpoints of this cluster."""
         return text.replace(DOCUMENTED_ENDPOINTS, self._endpoints)
 
-    async def run(self, page: str) -> None:
-        """Every block, in order."""
+    async def run(self, page: str, *, shares_names: bool = True) -> None:
+        """Run every block in order. With `shares_names`, a block sees the names of those before it."""
         names: dict[str, object] = {}
         try:
             for block in blocks(page):
                 try:
-                    await self.run_block(page, block, names)
+                    await self.run_block(page, block, names if shares_names else {})
                 except BaseException as error:
                     error.add_note(f"{page}, the block at line {block.line}")
                     raise
