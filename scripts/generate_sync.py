@@ -107,11 +107,8 @@ PLAIN: Final = {
     ("Agent", "first"): ("Coroutine[Any, Any, Any]", "Callable[[], Any]"),
 }
 """What a signature says of functions that are coroutine functions for the asyncio client alone, and in the twin."""
-LOADED_LATE: Final = (
-    *("_cluster.members", "_model.overview", "_model.status", "access", "agents.timeline"),
-    *("contexts", "erasure", "outbox", "retention", "teams"),
-)
-"""Modules and packages that the client loads at their first use. In `TWINS`, only type checkers import from them."""
+ONLY_TYPES: Final = frozenset({"Draft"})
+"""Classes without a twin that only type checkers import, since they need pycrdt."""
 OWNER: Final = "Client"
 """The class that owns the thread: closing it ends the thread."""
 FACTORY: Final = ("tallystick._connect", "connect")
@@ -213,10 +210,8 @@ def _twins(modules: dict[str, ast.Module], path: str) -> list[str]:
             found.body = _inherited(found, bases)
             parts.append(_class(found, used))
     typed = [_twin_import(name) for name, twin in _TWINS.items() if twin in used and _FILE_OF[name] != path]
-    imports = _imports(modules, {"Self", "TracebackType", "Portal", "SyncIterator", *used})
-    if path == TWINS:
-        typed += [line for line in imports if line.removeprefix("from tallystick.").startswith(LOADED_LATE)]
-        imports = [line for line in imports if line not in typed]
+    typed += _imports(modules, used & ONLY_TYPES)
+    imports = _imports(modules, {"Self", "TracebackType", "Portal", "SyncIterator", *used - ONLY_TYPES})
     which, exempt = (" for contexts", "") if path == CONTEXT_TWINS else ("", _SHADOWS_BUILTINS)
     header = _TWINS_HEADER.format(which=which, exempt=exempt)
     return [header, _import_block(imports, typed), *parts]

@@ -213,8 +213,6 @@ if TYPE_CHECKING:
 
 # Each is imported on first use, so that programs that need only the errors, such as the node, do not load gRPC.
 _SUBMODULES: Final = frozenset({"contexts", "history", "ops", "schemas", "secrets", "steps", "sync"})
-_LOADED_LATE: Final = frozenset({"access", "erasure", "outbox", "retention", "teams"})
-"""Further modules that programs can use without an import of their own."""
 _EXPORTS: Final = (
     ("tallystick._client", "Client"),
     ("tallystick._cluster.members", "Members"),
@@ -284,7 +282,7 @@ add_moved_modules()
 
 
 def __getattr__(name: str) -> object:
-    if name in _SUBMODULES | _LOADED_LATE:
+    if name in _SUBMODULES:
         return importlib.import_module(f"tallystick.{name}")
     if name not in _HOMES:
         raise AttributeError(f"module 'tallystick' has no attribute {name!r}")

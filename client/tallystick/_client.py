@@ -1,4 +1,4 @@
-"""The client of a cluster, which `connect` creates. Features that few programs use are imported at their first use."""
+"""The client of a cluster, which `connect` creates."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from tallystick._cluster.listings import list_agents, list_leases, list_namespaces, list_newest_agents
+from tallystick._cluster.members import Members
+from tallystick._cluster.status import read_any_status, read_status, read_statuses
 from tallystick._encryption.store_keys import StoreKeys, store_keys_of
 from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
 from tallystick._model.events import Event, ForkedEvent
@@ -17,6 +19,8 @@ from tallystick._model.json import JSONLike, check_text, key_text
 from tallystick._model.limit import Limit, PermitInfo
 from tallystick._model.listings import AgentInfo, ContextInfo, LeaseInfo, NamedState
 from tallystick._model.log import MAIN, Consistency, Revision
+from tallystick._model.overview import Activity, Overview
+from tallystick._model.status import EndpointStatus, NodeStatus
 from tallystick._rpc.endpoint import Endpoint, Endpoints
 from tallystick._rpc.environment import Environment, SystemEnvironment
 from tallystick._rpc.session import Session
@@ -28,11 +32,14 @@ from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick._shared.paged_read import PagedRead
 from tallystick._util.extras import install_advice
 from tallystick._util.shield import shield
+from tallystick.access import Access
 from tallystick.agents.agent import Agent
+from tallystick.agents.overview import read_overview
 from tallystick.agents.reads import Parts, list_states
 from tallystick.agents.workflow_agent import workflow_log
 from tallystick.causality.queries import changed, compare, watch_changed
 from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
+from tallystick.contexts.node_records import Verified
 from tallystick.contexts.registry import Contexts
 from tallystick.errors import Invalid
 from tallystick.history.branches import fork_team
@@ -40,6 +47,7 @@ from tallystick.leases.lease import DEFAULT_TTL_S, ClaimedLease, ClientLeases, L
 from tallystick.leases.renewals import Renewals
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.payloads.payloads import Payloads
+from tallystick.retention import Retention
 from tallystick.runs.questions import Question, Questions
 from tallystick.schemas.known_schemas import KnownSchemas, SchemaKnowledge
 from tallystick.schemas.registry import Schemas
@@ -48,6 +56,8 @@ from tallystick.secrets.client_secrets import Secrets
 from tallystick.secrets.guard import Guard
 from tallystick.secrets.sources import SecretSource
 from tallystick.secrets.subject_keys import SubjectKeys
+from tallystick.teams.team import Team
+from tallystick.teams.transaction import TeamTransaction
 from tallystick.v1 import branch_pb2, common_pb2, context_pb2, state_pb2
 from tallystick.workflows.check import CHECK_LIMIT_S, Checker
 from tallystick.workflows.decorator import Workflow, stored_call
@@ -57,21 +67,13 @@ from tallystick.workflows.values import RunCheck, RunInfo, ScheduleInfo, WorkerI
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker, run_here
 
 if TYPE_CHECKING:
-    from tallystick._cluster.members import Members
     from tallystick._folder.early_start import EarlyStart
     from tallystick._folder.holders import HolderLocks
     from tallystick._model.cursor import Cursor
-    from tallystick._model.overview import Activity, Overview
-    from tallystick._model.status import EndpointStatus, NodeStatus
-    from tallystick.access import Access
     from tallystick.contexts.context import Context
-    from tallystick.contexts.node_records import Verified
     from tallystick.contexts.run_edits import RunEdits
     from tallystick.contexts.stored_context import StoredContext
     from tallystick.contexts.writer_ids import WriterIdClient
-    from tallystick.retention import Retention
-    from tallystick.teams.team import Team
-    from tallystick.teams.transaction import TeamTransaction
 
 
 STATUS_TIMEOUT_S: Final = 2.0
@@ -129,6 +131,7 @@ class Client:
         self._calls = calls
         calls.client, calls.leases = self, ClientLeases(calls, Renewals(calls), holders)
         self._secrets = Secrets(calls, self._secret_entries, calls.guard)
+        self._members = Members(self._calls)
         self._payloads = Payloads(self._calls, namespace=namespace, actor=actor, consistency=consistency)
         self._contexts = Contexts(self._calls, namespace=namespace, actor=actor, consistency=consistency)
         calls.run_edits = lambda: self._run_edits
@@ -179,15 +182,11 @@ class Client:
     @property
     def members(self) -> Members:
         """The members of the cluster: list and change them."""
-        from tallystick._cluster.members import Members
-
-        return Members(self._calls)
+        return self._members
 
     @property
     def access(self) -> Access:
         """The access rules of the cluster, and the identity of this client."""
-        from tallystick.access import Access
-
         return Access(self._calls)
 
     @property
@@ -198,8 +197,6 @@ class Client:
     @property
     def retention(self) -> Retention:
         """The retention policy of the namespace."""
-        from tallystick.retention import Retention
-
         return Retention(self._calls, namespace=self._namespace, actor=self._actor, consistency=self._consistency)
 
     @property
@@ -298,8 +295,6 @@ class Client:
                 Invalid: an operation does not fit a state, or a limit is exceeded.
                 QuotaExceeded: the states of these agents are too large together.
         """
-        from tallystick.teams.transaction import TeamTransaction
-
         return TeamTransaction(
             self._calls,
             namespace=self._namespace,
@@ -316,8 +311,6 @@ class Client:
             branch: the branch of each agent; agents without it are left out.
         """
         check_text(prefix=prefix, branch=branch)
-        from tallystick.teams.team import Team
-
         return Team(
             self._calls,
             namespace=self._namespace,
@@ -420,8 +413,6 @@ class Client:
             Invalid: an argument is not valid.
             Unavailable: `BEHIND`, the node has an older version.
         """
-        from tallystick.agents.overview import read_overview
-
         return await read_overview(self._paged(consistency, timeout_s), self._namespace, state, prefix, after, limit)
 
     # Events and causality
@@ -907,16 +898,12 @@ class Client:
         Raises:
             Unavailable: the node does not answer.
         """
-        from tallystick._cluster.status import read_any_status, read_status
-
         if endpoint is None:
             return await read_any_status(self._calls, timeout_s)
         return await read_status(self._calls, endpoint, timeout_s or STATUS_TIMEOUT_S)
 
     async def statuses(self, *, timeout_s: float = STATUS_TIMEOUT_S) -> tuple[EndpointStatus, ...]:
         """Return the status of each known endpoint and each member; a node that does not answer has an `error`."""
-        from tallystick._cluster.status import read_statuses
-
         return await read_statuses(self._calls, timeout_s)
 
     async def close(self) -> None:

@@ -26,6 +26,7 @@ from tallystick._blocking.run import (
     sync_worker,
 )
 from tallystick._client import STATUS_TIMEOUT_S, Client
+from tallystick._cluster.members import Members
 from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
 from tallystick._model.consistency import Consistency
 from tallystick._model.cursor import Cursor
@@ -44,20 +45,29 @@ from tallystick._model.log import (
     Snapshot,
     StateDigest,
 )
+from tallystick._model.overview import Activity, Overview
 from tallystick._model.schemas import Compatibility, Schema, SchemaCheck, Subject
 from tallystick._model.secret import Secret
-from tallystick._rpc.call_limits import DEFAULT_PATIENCE_S
+from tallystick._model.status import EndpointStatus, MemberInfo, NodeStatus
+from tallystick.access import Access, AccessRules, Caller
 from tallystick.agents.agent import DEFAULT_TAIL, Agent, ScalarT
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream, PendingAppend
+from tallystick.agents.timeline import Timeline
+from tallystick.contexts.node_records import Verified
+from tallystick.erasure import Erasure
 from tallystick.history.agent_like import Point
 from tallystick.history.apply_merge import MergeResult
 from tallystick.history.diff import StateChange
 from tallystick.history.history import History
 from tallystick.history.merge import MergeResolver
 from tallystick.leases.lease import DEFAULT_TTL_S, DEFAULT_WAIT_S, Lease
+from tallystick.outbox.entries import Entry, ReconcileReport, Written
+from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
+from tallystick.outbox.reconciler import OnInterference
 from tallystick.payloads.payloads import Payloads
 from tallystick.payloads.upload import Source
 from tallystick.payloads.values import OnPayloadProgress, PayloadInfo
+from tallystick.retention import CompactedLog, RetainedLog, Retention, RetentionInfo, RetentionPlan, RetentionPolicy
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
 from tallystick.runs.limit_block import LimitBlock
 from tallystick.runs.pause import Pause
@@ -70,6 +80,9 @@ from tallystick.schemas.migration_results import Brought, MigrationReport, OnPro
 from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnapshot
 from tallystick.schemas.registry import AnyCompatibility, AnySchema, Schemas
 from tallystick.secrets.client_secrets import Secrets
+from tallystick.teams.team import Team
+from tallystick.teams.transaction import AgentLike, TeamTransaction, TransactionPart
+from tallystick.teams.values import TeamCheckpoint, TeamState, Transacted
 from tallystick.workflows.check import CHECK_LIMIT_S
 from tallystick.workflows.decorator import FirstT, P, SecondT, Startable, Workflow
 from tallystick.workflows.handle import ResultT, RunHandle
@@ -81,21 +94,7 @@ from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker
 
 if TYPE_CHECKING:
     from tallystick._blocking.context_twins import SyncContext, SyncStoredContext
-    from tallystick._cluster.members import Members
-    from tallystick._model.overview import Activity, Overview
-    from tallystick._model.status import EndpointStatus, MemberInfo, NodeStatus
-    from tallystick.access import Access, AccessRules, Caller
-    from tallystick.agents.timeline import Timeline
-    from tallystick.contexts.node_records import Verified
     from tallystick.contexts.run_replica import Draft
-    from tallystick.erasure import Erasure
-    from tallystick.outbox.entries import Entry, ReconcileReport, Written
-    from tallystick.outbox.outbox import Outbox
-    from tallystick.outbox.reconciler import OnInterference
-    from tallystick.retention import CompactedLog, RetainedLog, Retention, RetentionInfo, RetentionPlan, RetentionPolicy
-    from tallystick.teams.team import Team
-    from tallystick.teams.transaction import AgentLike, TeamTransaction, TransactionPart
-    from tallystick.teams.values import TeamCheckpoint, TeamState, Transacted
 
 
 class SyncClient:
@@ -2319,7 +2318,6 @@ class SyncAgent:
 
         Raises:
             RunCancelled: A run was cancelled.
-            NotFound: The agent of a run was deleted during the wait, which also deletes the result of a finished run.
             Conflict: `RUN_CIRCLE`, the calling workflow would wait for itself.
         """
         return sync_results(self, self._portal, self._inner, children, return_exceptions=return_exceptions)

@@ -55,5 +55,3 @@ ASK_OTHERS_S: Final = 1.0
 """Time for which such a watch waits for the answers of the other nodes."""
 REFERENCES_KEPT: Final = 1024
 """Names of agents that a client process keeps in the form in which calls carry them."""
-DEFAULT_PATIENCE_S: Final = 2.0
-"""How long an append to an outbox waits for a majority before the agent goes offline."""

@@ -46,13 +46,15 @@ from tallystick._model.log import (
 )
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owner_of
-from tallystick._rpc.call_limits import DEFAULT_PATIENCE_S, REFERENCES_KEPT
+from tallystick._rpc.call_limits import REFERENCES_KEPT
 from tallystick._shared.calls import ClientCalls
 from tallystick._shared.paged_read import PagedRead
 from tallystick._util.must_await import must_await
 from tallystick.agents import checkpoints, graph_threads, reads, removal, writes
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream
 from tallystick.agents.reads import Parts, PartsRead, count
+from tallystick.agents.timeline import Timeline, read_timeline
+from tallystick.erasure import Erasure
 from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, Reason, StaleOwner, TallystickError
 from tallystick.history.agent_like import Point
 from tallystick.history.apply_merge import ATTEMPTS
@@ -63,6 +65,9 @@ from tallystick.history.history import History
 from tallystick.history.save_state import StateSaver
 from tallystick.leases.lease import DEFAULT_TTL_S, DEFAULT_WAIT_S, Lease, release_lease
 from tallystick.leases.write_epoch import NO_LEASE, BorrowedEpoch, WriteEpoch
+from tallystick.outbox.log_client import LogClient
+from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
+from tallystick.retention import CompactedLog
 from tallystick.runs import races
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step
 from tallystick.runs.json_conversion import reader
@@ -95,12 +100,7 @@ from tallystick.workflows.values import ScheduleInfo
 
 if TYPE_CHECKING:
     from tallystick._client import Client
-    from tallystick.agents.timeline import Timeline
     from tallystick.contexts.run_replica import Draft
-    from tallystick.erasure import Erasure
-    from tallystick.outbox.log_client import LogClient
-    from tallystick.outbox.outbox import Outbox
-    from tallystick.retention import CompactedLog
 
 DEFAULT_TAIL: Final = 100
 
@@ -431,8 +431,6 @@ class Agent:
             NotFound: the agent or the branch does not exist.
             Unavailable: `BEHIND`, the node has an older version.
         """
-        from tallystick.agents.timeline import read_timeline
-
         return await read_timeline(
             self._paged(consistency, timeout_s), self._ref, (first_seq, last_seq), samples, limit
         )
@@ -753,8 +751,6 @@ class Agent:
         """
         if execution := current_execution():
             used_outbox_in_workflow(execution.run.workflow)
-        from tallystick.outbox.outbox import Outbox
-
         return Outbox(
             self._log_client(),
             path,
@@ -1498,7 +1494,6 @@ class Agent:
 
         Raises:
             RunCancelled: A run was cancelled.
-            NotFound: The agent of a run was deleted during the wait, which also deletes the result of a finished run.
             Conflict: `RUN_CIRCLE`, the calling workflow would wait for itself.
         """
         return await results(list(children), return_exceptions=return_exceptions)
@@ -1971,8 +1966,6 @@ class Agent:
                 await self._questions.withdraw(self.name, branch=branch)
 
     def _log_client(self) -> LogClient:
-        from tallystick.outbox.log_client import LogClient
-
         return LogClient(self, self._calls, self._ref, self._actor, lambda: self._fence.epoch, Agent._log_client)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tallystick._model import convert
 from tallystick._model.log import (
@@ -17,12 +17,10 @@ from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import request_at
 from tallystick.agents.writes import Writer
+from tallystick.erasure import ErasureWait
 from tallystick.errors import Compacted, Denied, Invalid
+from tallystick.retention import CompactedLog, compacted_of
 from tallystick.v1 import branch_pb2, erasure_pb2, retention_pb2, state_pb2
-
-if TYPE_CHECKING:
-    from tallystick.erasure import ErasureWait
-    from tallystick.retention import CompactedLog
 
 _KEY: Final = re.compile(r"compact:([0-9]{1,19}):((?:[0-9a-f]{2}){0,64})")
 _REMOVED_HASH: Final = b"\0"
@@ -71,8 +69,6 @@ async def delete_branch(
 
 async def erase(writer: Writer, idempotency_key: str | None, timeout_s: float | None) -> ErasureWait:
     """Commit the erasure of the agent, and return the wait for the nodes to clean their files. See `Agent.erase`."""
-    from tallystick.erasure import ErasureWait
-
     request = erasure_pb2.EraseAgentRequest(
         agent=writer.ref,
         idempotency_key=writer.calls.key(idempotency_key),
@@ -99,8 +95,6 @@ async def compact(
     Nodes store no key for a compaction. The key names its point instead, by seq and hash, so that a repetition removes
     neither later history nor that of a new agent with the same name.
     """
-    from tallystick.retention import compacted_of
-
     request = retention_pb2.CompactLogRequest(agent=writer.ref, before=before, actor=writer.actor)
     if idempotency_key:
         request.before, request.hash = _point_in_key(idempotency_key, before)

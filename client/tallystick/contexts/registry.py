@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tallystick._model import convert
 from tallystick._model.json import JSONLike, check_text, encode
@@ -18,12 +18,10 @@ from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.calls import ClientCalls
 from tallystick.agents.reads import PAGE
+from tallystick.contexts import node_records
 from tallystick.contexts.leader_contact import LeaderContacts
 from tallystick.errors import AlreadyExists, Denied, Reason, Unavailable
 from tallystick.v1 import common_pb2, context_pb2
-
-if TYPE_CHECKING:
-    from tallystick.contexts.node_records import ContextMeasure, Verified
 
 _WITH_GUID: Final = 'Repeat the call with `guid=bytes.fromhex(error.metadata["guid"])`.'
 MAX_DELETED: Final = 1000
@@ -75,7 +73,7 @@ class Contexts:
         self._calls.contexts_session.saw(answer.info.revision)
         return convert.context_info(answer.info)
 
-    async def measure(self, name: str, *, timeout_s: float | None = None) -> ContextMeasure:
+    async def measure(self, name: str, *, timeout_s: float | None = None) -> node_records.ContextMeasure:
         """Return a context's size on a node that is as recent as this client; see `StoredContext.measure`."""
         request = context_pb2.DescribeContextRequest(
             context=self._ref(name), options=self._calls.session.read_options(Consistency.SESSION)
@@ -83,13 +81,11 @@ class Contexts:
         answer = await self._calls.read(
             lambda node: node.contexts.DescribeContext, request, consistency=Consistency.SESSION, timeout_s=timeout_s
         )
-        from tallystick.contexts.node_records import measure
-
-        return measure(answer)
+        return node_records.measure(answer)
 
     async def verify(
         self, name: str = "", *, everywhere: bool = False, deep: bool = False, timeout_s: float | None = None
-    ) -> Verified:
+    ) -> node_records.Verified:
         """Compare the voters' documents; see `Client.verify_contexts`."""
         check_text(context=name)
         request = context_pb2.VerifyContextsRequest(
@@ -98,9 +94,7 @@ class Contexts:
         answer = await self._calls.read(
             lambda node: node.contexts.VerifyContexts, request, consistency=Consistency.LOCAL, timeout_s=timeout_s
         )
-        from tallystick.contexts.node_records import verified
-
-        return verified(answer)
+        return node_records.verified(answer)
 
     async def create(
         self,

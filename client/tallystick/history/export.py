@@ -9,12 +9,13 @@ import base64
 import contextlib
 import hashlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import orjson
 
 from tallystick._model.json import JSON, dumps
 from tallystick._model.log import Checkpoint, DecidedMutation
+from tallystick._model.status import EndpointStatus
 from tallystick.errors import Compacted, Corrupt, TallystickError
 from tallystick.history.agent_like import AgentLike as Agent  # the name that the reference shows
 from tallystick.history.export_format import (
@@ -27,9 +28,6 @@ from tallystick.history.export_format import (
     Sign,
 )
 from tallystick.history.hash_chain import Chain, oldest_kept_state
-
-if TYPE_CHECKING:
-    from tallystick._model.status import EndpointStatus
 
 _STATUS_S: Final = 1.0
 

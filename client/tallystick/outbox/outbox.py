@@ -21,7 +21,6 @@ from typing import Final, Self, TypeVar
 
 from tallystick._model.json import JSON
 from tallystick._model.log import Mutation, Operation, Snapshot
-from tallystick._rpc.call_limits import DEFAULT_PATIENCE_S
 from tallystick._rpc.cancellation import run_uncancelled
 from tallystick._rpc.for_run import record_unchecked
 from tallystick._rpc.repeating import if_undecided
@@ -35,6 +34,9 @@ from tallystick.outbox.storage import OutboxStorage
 from tallystick.outbox.stored_entries import StoredEntries
 
 T = TypeVar("T")
+
+DEFAULT_PATIENCE_S: Final = 2.0
+"""How long an append waits for a majority before the agent goes offline."""
 
 _REBASE: Final = "rebase"
 

@@ -16,11 +16,6 @@ from tallystick_node.cli import main
 
 LATER: Final = "jsonschema_rs rich prometheus_client websockets"
 """With the first schema, the first table that is drawn, the HTTP port."""
-NOT_IN_A_CLIENT: Final = (
-    "pycrdt cryptography sqlite3 tallystick.outbox tallystick.teams tallystick.retention tallystick.erasure "
-    "tallystick.access tallystick.agents.timeline tallystick.contexts.node_records tallystick._model.status "
-    "tallystick._model.overview"
-)
 NOT_IN_A_FOLDER: Final = (
     "tallystick._model.log tallystick_node.storage.encryption.node_keys tallystick_node.contexts.worker.main "
     "tallystick_node.contexts.worker.supervisor "
@@ -53,7 +48,7 @@ def _loaded(code: str, names: str) -> set[str]:
             f"{LATER} click pycrdt tallystick_node.folder.keys {NOT_IN_A_FOLDER}",
         ),
         ("from tallystick import connect, sync; sync.connect", "asyncio grpc google.protobuf"),
-        ("import tallystick; tallystick.sync.connect('node-1:7420').agent('a')", NOT_IN_A_CLIENT),
+        ("import tallystick; tallystick.sync.connect('node-1:7420').agent('a')", "pycrdt cryptography"),
     ],
     ids=["node", "worker", "client's commands", "help", "folder's node", "before connecting", "blocking client"],
 )

@@ -24,7 +24,6 @@ import tallystick
 from tallystick import ops, sync
 from tallystick._blocking.portal import SyncIterator
 from tallystick.errors import Reason
-from tallystick.teams.transaction import TransactionPart
 from tests.unit.client.fake_nodes import DEADLINE_S, Node, endpoints, freezes, nodes, refuses
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -120,11 +119,10 @@ def function_of(member: object) -> Callable[..., object]:
 
 def returned(function: Callable[..., object]) -> object:
     """The type that it returns. (`get_type_hints` would read the parameters too, some of which are recursive.)"""
-    late: dict[str, object] = {"TransactionPart": TransactionPart}
-    for package in (tallystick, tallystick.outbox, tallystick.contexts, sync):
-        late = {name: getattr(package, name) for name in package.__all__} | late
+    late = {"Context": tallystick.Context, "StoredContext": tallystick.contexts.StoredContext}
+    late |= {"Client": tallystick.Client, "SyncContext": sync.SyncContext, "SyncStoredContext": sync.SyncStoredContext}
     alone = SimpleNamespace(__annotations__={"return": function.__annotations__["return"]})
-    return get_type_hints(alone, late | vars(inspect.getmodule(function)))["return"]
+    return get_type_hints(alone, {**vars(inspect.getmodule(function)), **late})["return"]
 
 
 def members(original: type[object]) -> dict[str, object]:
