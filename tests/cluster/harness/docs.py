@@ -176,6 +176,8 @@ class Reader:
                 pass  # tests/deploy renders it, and runs its pods
             case "yaml" if page.endswith("/deploy-new-code.md"):
                 pass  # test_how_to.py checks its command
+            case "text" if page.endswith("/monitor.md"):
+                pass  # tests/deploy/test_monitoring.py runs this query
             case "js":
                 urls = re.findall(r'WebsocketProvider\("wss?://[^/"]+(/[^"]+)", "([^"]+)"', block.text)
                 assert urls
