@@ -56,7 +56,7 @@ class MixUps:
         return stored if stored and stored.origin.given and self._highest_counts.get(key, 0) > call.count else None
 
     async def displaced(self, call: Call, *, if_last: bool = False) -> list[StoredCall]:
-        """Return the equal call before a new one, if it has changed and the run once went on without the new one.
+        """Return the equal call before a new one, if it has changed and the run has continued without the new one.
 
         Args:
             if_last: also return it if nothing was stored after it. The run may then just have been interrupted there.

@@ -384,6 +384,7 @@ async def test_agent_run_begins_a_new_run_after_give_up(cluster, client):
     assert [each.status async for each in client.runs()] == ["done", "failed"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_one_retry_reaches_the_children_that_are_awaited_in_sequence(cluster, client):
     @tallystick.workflow
