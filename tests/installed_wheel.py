@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import subprocess
 import sys
@@ -40,13 +41,13 @@ def install(folder: Path) -> Path:
 
 
 def readme_program() -> str:
-    """Return the text of the program that the README shows."""
-    (program,) = (block.text for block in blocks("README.md") if block.language == "python")
+    """Return the text of the first program that the README shows."""
+    (program,) = (block.text for block in blocks("README.md") if block.file == "support.py")
     return program
 
 
 def check(folder: Path, programs: Path, environment: Mapping[str, str]) -> None:
-    """Kill the README's program while it sends its second answer, and check what the next two starts do.
+    """Kill the README's program while it sends its second answer, and check what the next start does.
 
     Args:
         folder: an empty folder, in which the program runs.
@@ -72,9 +73,8 @@ def check(folder: Path, programs: Path, environment: Mapping[str, str]) -> None:
         assert len(lines) == len(set(lines)) == 8, f"Each other step runs once: {lines}"
         assert [line.partition(":")[0] for line in lines[1::2]] == [f"sent to ticket {n}" for n in (1, 2, 3, 4)], lines
         assert len({line.partition("(key ")[2] for line in lines[1::2]}) == 4, f"Each ticket has its own key: {lines}"
-        assert run("python", "support.py") == []
-        steps = run("tallystick", "agent", "steps", "support", "--json", "--endpoints", "./agents")
-        assert "once::answer:2" in "".join(steps)
+        runs = run("tallystick", "run", "list", "--json", "--endpoints", "./agents")
+        assert re.findall(r'"status": ?"(\w+)"', "".join(runs)) == ["done"], f"Both starts share one run: {runs}"
 
 
 if __name__ == "__main__":

@@ -12,15 +12,15 @@ def draft(text):
     return "We are on it."
 
 
-@tallystick.step(name="answer", once_per="ticket")
+@tallystick.step
 def send(ticket, answer, *, effect_key):
     print(f"sent to ticket {ticket}: {answer} (key {effect_key})")  # Call your service here, with this key.
 
 
+@tallystick.workflow(strict=True)
 def support(agent, tickets):
     for ticket, text in enumerate(tickets, start=1):
-        if not send.done(ticket):
-            send(ticket, draft(text))
+        send(ticket, draft(text))
 
 
 with tallystick.sync.connect("./agents") as client:

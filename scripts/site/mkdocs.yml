@@ -38,8 +38,6 @@ nav:
       - install.md
       - Tutorials:
           - tutorials/first-agent.md
-          - tutorials/agent-on-a-cluster.md
-          - tutorials/shared-plan.md
           - tutorials/test-an-agent.md
       - Understand:
           - concepts.md

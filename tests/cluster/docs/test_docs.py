@@ -5,12 +5,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import shutil
-import signal
 import sys
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
@@ -25,7 +23,6 @@ from tests.cluster.harness.docs import (
     HTTP_PAGE,
     MODEL_PAGES,
     PRODUCTION_PAGE,
-    PROGRAM_S,
     PYTEST_S,
     ROOT,
     Reader,
@@ -38,7 +35,6 @@ PAGES: Final = (
     "CONTRIBUTING.md",
     *sorted(str(p.relative_to(ROOT)) for p in (ROOT / "docs").rglob("*.md") if p.parent.name != "integrations"),
 )
-TUTORIAL: Final = "docs/tutorials/agent-on-a-cluster.md"
 RECOVER: Final = "docs/operations/recover.md"
 TLS_PAGES: Final = {"docs/operations/deploy.md": "\nann\n", "docs/operations/access.md": ""}
 """Pages that need TLS, each with a part of its output."""
@@ -47,7 +43,6 @@ LONG_PAGES: Final = {
     "docs/guides/testing-simulation.md",
     "docs/guides/testing.md",
     "docs/operations/recover.md",
-    "docs/tutorials/agent-on-a-cluster.md",
 }
 """Pages that run whole test suites and searches, or that start several clusters."""
 FOLDER_PAGES: Final = (
@@ -115,44 +110,6 @@ async def test_every_example_of_a_page_with_tls_runs(
         }
         await Reader(_endpoints(cluster), tmp_path, environment).run(page)
     assert TLS_PAGES[page] in capsys.readouterr().out
-
-
-def _program(page: str, changes: Mapping[str, str]) -> str:
-    """The one program that readers of the page save, with these texts replaced; each has to be there."""
-    (text,) = (block.text for block in blocks(page) if block.file)
-    for old, new in changes.items():
-        assert old in text, f"{page}: {old} is gone"
-        text = text.replace(old, new)
-    return text
-
-
-async def test_the_agent_of_the_tutorial_survives_kill_9(plain: Cluster, tmp_path: Path) -> None:
-    reader = Reader(_endpoints(plain), tmp_path)
-    # It never comes to the end of page 4 by itself, so the kill certainly hits it there.
-    stuck = {
-        'namespace="tutorial"': 'namespace="killed"',
-        "asyncio.sleep(READING_S)": "asyncio.sleep(600 * (page == 4))",
-    }
-    (tmp_path / "stuck.py").write_text(reader.here(_program(TUTORIAL, stuck)))
-    free = {'namespace="tutorial"': 'namespace="killed"', "READING_S = 1.0": "READING_S = 0.0"}
-    (tmp_path / "free.py").write_text(reader.here(_program(TUTORIAL, free)))
-    process = await reader.start("stuck.py")
-    assert process.stdout is not None
-    async with asyncio.timeout(PROGRAM_S):
-        while b"page 3 is read" not in await process.stdout.readline():
-            pass
-        async with plain.connect("killed") as client:
-            async for event in client.watch(agent="reader", after=tallystick.Revision(1, 0)):
-                if isinstance(event, tallystick.MutationEvent) and event.mutation.payload == {"page": 4}:
-                    break
-        process.send_signal(signal.SIGKILL)
-        await process.wait()
-    said = await reader.command(sys.executable, "free.py")
-    assert said.startswith("rehydrated at seq 7: page 4 is next\npage 4 was started and not finished")
-    assert said.endswith("the book is read\n")
-    async with plain.connect("killed") as client:
-        state = (await client.agent("reader").read()).state
-    assert state == {"notes": [f"summary of page {page}" for page in range(1, 11)], "page": 11}
 
 
 @pytest.mark.long

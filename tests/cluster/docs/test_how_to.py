@@ -130,6 +130,28 @@ async def test_a_refund_is_approved_on_the_command_line(tmp_path):
         assert await client.agent("orders/812").get_run("first").result(timeout_s=30) == "refunded"
 
 
+async def test_the_refund_of_the_first_tutorial_waits_through_a_kill(tmp_path):
+    page, reader = "docs/tutorials/first-agent.md", Reader("", tmp_path)
+    for block in blocks(page):
+        if block.file:
+            await reader.run_block(page, block, {})
+    work, start, _, answer = (
+        ["tallystick_node.cli", *words[1:]] for words in commands(page) if words[0] == "tallystick"
+    )
+
+    async def questions():
+        return [question.id async for question in client.questions()]
+
+    async with tallystick.connect(tmp_path / "agents") as client:
+        assert await questions() == []
+        async with running(tmp_path, *work):
+            await reader.command(sys.executable, "-m", *start)
+            assert await until(questions, "the run asks", within_s=60) == ["refund-812"]
+        async with running(tmp_path, *work):
+            await reader.command(sys.executable, "-m", *answer)
+            assert await client.agent("chat/ann").get_run("complaint").result(timeout_s=60) == "Order 812 is refunded."
+
+
 def test_the_timers_fire_on_time(capsys, tmp_path):
     (tmp_path / "morning.py").write_text(program("docs/how-to/timers.md"))
     names = runpy.run_path(str(tmp_path / "morning.py"), run_name="morning")

@@ -36,7 +36,7 @@ def test_the_demo_passes_and_leaves_nothing_behind(tmp_path: Path) -> None:
     )
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
     assert "ok: Each of the 4 tickets got exactly one answer." in done.stdout
-    assert "agent support continues its run of support.support" in done.stdout
+    assert "that had finished before the kill ran again." in done.stdout
     assert list(tmp_path.iterdir()) == []
     commands = [" ".join(process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"])]
     assert [command for command in commands if str(tmp_path) in command] == []
