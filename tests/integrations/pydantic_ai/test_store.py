@@ -9,6 +9,7 @@ from pydantic_ai.models.test import TestModel as ScriptedModel
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, _entries
+from tests.cluster.harness.docs import blocks
 from tests.integrations.pydantic_ai.conftest import HAS_ADAPTER
 from tests.integrations.pydantic_ai.conversations import extend, said, saved, texts
 
@@ -223,6 +224,13 @@ def test_an_approval_is_given_by_a_second_process_on_a_folder(run_example):
 @pytest.mark.skipif(not HAS_ADAPTER, reason="the page begins with the adapter")
 def test_the_page(run_page):
     run_page("docs/integrations/pydantic-ai.md")
+
+
+@pytest.mark.skipif(not HAS_ADAPTER, reason="the program uses the adapter")
+def test_the_program_of_the_readme(run_example, tmp_path):
+    (text,) = (block.text for block in blocks("README.md") if block.file == "bot.py")
+    (tmp_path / "bot.py").write_text(text)
+    assert "success" in run_example(tmp_path / "bot.py")
 
 
 @pytest.mark.skipif(HAS_ADAPTER, reason="this version is new enough")
