@@ -1925,7 +1925,7 @@ class Agent:
             or execution.agent != (self.namespace, self.name, self.branch)
             or execution.store.calls is not self._calls
         ):
-            raise Invalid(f"agent.{method} belongs into a workflow: call it on the agent that the function gets")
+            raise Invalid(f"agent.{method} belongs in a workflow: call it on the agent that the function gets")
         return execution
 
     def _paged(self, consistency: Consistency | None, timeout_s: float | None) -> PagedRead:

@@ -160,7 +160,7 @@ def run_arguments(function: Callable[..., object], args: tuple[object, ...], kwa
     try:
         return argument_json(run_values(function, args, kwargs))
     except Invalid as error:
-        text = f"an argument of the run: {error.message}. Connections belong into globals or closures"
+        text = f"an argument of the run: {error.message}. Connections belong in globals or closures"
         raise Invalid(text, reason=error.reason, metadata=error.metadata) from None
 
 

@@ -218,5 +218,5 @@ def _outside_run(decorated: StepFunction, kwargs: dict[str, object]) -> Iterator
 def _scope(decorated: StepFunction) -> Scope:
     scope = CURRENT.get()
     if scope is None:
-        raise RuntimeError(f"{decorated.label}.done() belongs into the function of agent.run")
+        raise RuntimeError(f"{decorated.label}.done() belongs in the function of agent.run")
     return scope

@@ -156,7 +156,7 @@ class StepFunction:
             return argument_json(value)
         except Invalid as error:
             text = (
-                f"{self.label}: the argument {name!r}: {error.message}. Connections belong into globals. You can also "
+                f"{self.label}: the argument {name!r}: {error.message}. Connections belong in globals. You can also "
                 "name the other parameters in identified_by, and then this one need not be JSON"
             )
             if _is_agent(value):

@@ -311,7 +311,7 @@ def stored_call(
     try:
         arguments = Arguments.of(args, kwargs, None if isinstance(named, str) else named.types)
     except Invalid as error:
-        text = f"an argument of workflow {name}: {error.message}. Connections belong into globals"
+        text = f"an argument of workflow {name}: {error.message}. Connections belong in globals"
         raise Invalid(text, reason=error.reason, metadata=error.metadata) from None
     if isinstance(named, Workflow):
         for each in named._with_stored(arguments):  # noqa: SLF001 - no part of the public class

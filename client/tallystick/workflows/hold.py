@@ -34,7 +34,7 @@ HOLD_S: Final = 300.0
 """A held run is replayed again after this long, in case its earlier code has come back."""
 
 BEFORE_RESULTS: Final = ". The oldest are "
-"""From here on, the text of a hold shows stored results, which belong into no error."""
+"""From here on, the text of a hold shows stored results, which belong in no error."""
 
 _SHOWN: Final = 5
 _KEY: Final = digest_of(HELD)

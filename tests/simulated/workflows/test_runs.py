@@ -453,7 +453,7 @@ async def test_what_a_later_execution_could_not_repeat_is_refused(cluster, clien
     for how, message in {"expected_seq": "lease", "fork": "inside a step", "result": "JSON", "": "successor"}.items():
         with pytest.raises(tallystick.Refused, match=message):
             await agent.run(misusing, how)
-    with pytest.raises(Invalid, match="belongs into a workflow"):
+    with pytest.raises(Invalid, match="belongs in a workflow"):
         await agent.receive()
     with pytest.raises(Invalid, match="branches"):
         await agent.on_branch("b").start(echo, "hi")
