@@ -19,16 +19,15 @@ from weakref import WeakKeyDictionary, ref
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
-from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
 from tallystick._shared.calls import ClientCalls
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.run_replica import Draft, RunReplica
 from tallystick.contexts.writer_ids import WriterIdClient
-from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Unavailable, Undecided
+from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Undecided
 from tallystick.runs.notes import EDIT, Note, Notes
 from tallystick.runs.replay import Call
-from tallystick.runs.retry import mark_ordinary
+from tallystick.runs.retry import mark_ordinary, refused_by_older_nodes
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import context_pb2
@@ -168,13 +167,8 @@ class RunEdits:
     @asynccontextmanager
     async def _turn(self, name: str) -> AsyncGenerator[None]:
         async with self._calls.running_steps.hold((EDIT, name)):
-            try:
-                with needs_upgraded_nodes("reading or editing a context in a workflow"):
-                    yield
-            except Unavailable as error:
-                if needs_upgrade(error):  # Another worker would do no better.
-                    mark_ordinary(error)
-                raise
+            with refused_by_older_nodes("reading or editing a context in a workflow"):
+                yield
 
     def _take_replica(self, name: str) -> RunReplica:
         return self._replicas.pop(name, None) or RunReplica(self._calls, self._ref(name))

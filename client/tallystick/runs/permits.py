@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections import Counter, OrderedDict
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
-from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 from tallystick._model.limit import LIMIT_CONCURRENCY, RATE_GRANT_MS, Limit, circle_at
 from tallystick._model.log import Consistency
 from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
 from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
 from tallystick._shared.keyed_locks import KeyedLocks
@@ -27,8 +26,9 @@ from tallystick._util.shield import shield
 from tallystick.errors import Refused, TallystickError, Unavailable, Undecided
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.log import AgentLog
-from tallystick.runs.retry import mark_final, mark_ordinary
+from tallystick.runs.retry import refused_by_older_nodes
 from tallystick.runs.scope import outside_runs
+from tallystick.runs.state_turns import MustGiveWayError, StateTurns
 from tallystick.v1 import permit_pb2 as pb
 
 if TYPE_CHECKING:
@@ -71,6 +71,10 @@ class Permit:
     def queue(self) -> tuple[str, str, str]:
         return self.owner.ref.namespace, self.limit.name, self.key
 
+    def held_around(self) -> list[Permit]:
+        """Return the permits of the same queue that the steps and blocks around it hold."""
+        return [each for each in self.around if each.is_held and each.queue == self.queue]
+
 
 class Permits:
     """The permits of a plain run, which waits in place. `workflows/permits.py` adds what a workflow needs."""
@@ -79,6 +83,7 @@ class Permits:
         self._run, self._writer = run, cast("AgentLog", run.replay.log).writer
         self._calls, self.ref = self._writer.calls, self._writer.ref
         self._lines: dict[object, OrderedDict[Call, asyncio.Event]] = {}
+        self.state_turns: Final = StateTurns()
         self._attempts = KeyedLocks()
         self._sending: dict[object, asyncio.Task[None]] = {}
         """The last request that was begun in the background, for each queue."""
@@ -87,9 +92,14 @@ class Permits:
     async def attempt(self, call: Call, limit: Limit, key: str, units: int) -> AsyncGenerator[None]:
         """Hold a permit for an attempt at a step. The commit that ends the step also releases the permit."""
         permit = Permit(self, limit, key, units, call.name)
-        async with self._attempts.hold(call.name):  # Parallel calls of a step with `once_per` share their name.
+        # Parallel calls of a step with `once_per` share their name. Those with the state already take turns.
+        async with nullcontext() if call in self.state_turns else self._attempts.hold(call.name):
             try:
-                await self.take(permit, call)
+                while not permit.is_held:
+                    with suppress(MustGiveWayError):
+                        await self.take(permit, call)
+                    if not permit.is_held:
+                        await self.state_turns.give_way(permit, call)
                 AROUND.set((*permit.around, permit))
                 before = call.attempts
                 yield
@@ -112,7 +122,7 @@ class Permits:
         """Wait until a permit is held."""
         if permit.is_held or permit.is_over:
             return
-        around = [each.number for each in permit.around if each.is_held and each.queue == permit.queue]
+        around = [each.number for each in permit.held_around()]
         if len(around) >= (permit.limit.concurrency or LIMIT_CONCURRENCY):  # It might never be the first in line.
             raise circle_at(permit.limit.name)
         async with self._first_in_line(permit, call):
@@ -151,7 +161,8 @@ class Permits:
         line[call] = asyncio.Event()
         try:
             if len(line) > 1:
-                await self._wait(permit, call, line[call].wait, None)
+                with self.state_turns.watching(permit, call, line[call].wait) as look:
+                    await self._wait(permit, call, look, None)
             yield
         finally:
             del line[call]
@@ -169,7 +180,8 @@ class Permits:
         answer = await shield(permit.asking)
         permit.asking, permit.number = None, answer.number
         if answer.state == pb.PERMIT_STATE_WAITING:
-            await self._wait(permit, call, partial(self._watch, answer), answer)
+            with self.state_turns.watching(permit, call, partial(self._watch, answer)) as look:
+                await self._wait(permit, call, look, answer)
         elif answer.state == pb.PERMIT_STATE_HELD:
             permit.is_held = True
             if permit.limit.rate and self._calls.runtime.clock() - sent_s > RATE_GRANT_MS / 1000:
@@ -198,7 +210,7 @@ class Permits:
             return node.permits.AskPermit
 
         last_seq = writer.likely_seq()
-        with _refused_by_older_nodes():
+        with refused_by_older_nodes("a limit"):
             answer = await writer.fence.send(request, partial(self._write, method, request))
         if last_seq is not None:  # A step that stores its arguments would otherwise need another commit.
             writer.saw_end_of_log(last_seq)
@@ -279,7 +291,7 @@ def permits_of(run: Run) -> Permits | None:
 async def listed(calls: ClientCalls, request: pb.ListPermitsRequest) -> AsyncGenerator[pb.ListedPermit, None]:
     """Yield holders and waiters in the order of their requests."""
     while True:
-        with _refused_by_older_nodes():
+        with refused_by_older_nodes("a limit"):
             page = await calls.read(
                 lambda node: node.permits.ListPermits, request, consistency=Consistency.LINEARIZABLE, timeout_s=None
             )
@@ -288,16 +300,3 @@ async def listed(calls: ClientCalls, request: pb.ListPermitsRequest) -> AsyncGen
             yield permit
         if not page.more:
             return
-
-
-@contextmanager
-def _refused_by_older_nodes() -> Iterator[None]:
-    """The code gets this error. As an outage, it would have the run recovered until it fails without a hint."""
-    try:
-        with needs_upgraded_nodes("a limit"):
-            yield
-    except Unavailable as error:
-        if needs_upgrade(error):
-            mark_ordinary(error)
-            mark_final(error)
-        raise

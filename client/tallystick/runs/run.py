@@ -138,7 +138,7 @@ class Run:
             pitfalls.used_agent_outside_steps(self._own_use)
 
         async def make(call: Call) -> JSON:
-            async with self._holding_state(call) if step.takes_state else nullcontext():
+            async with self._holding_state(call, step) if step.takes_state else nullcontext():
                 try:
                     if step.once_per:
                         return await self._once.make(call, step_call, invoke)
@@ -157,9 +157,16 @@ class Run:
             with self._comparing_closures(call, step.function):
                 return await replay.call(call, make)
 
-    def _holding_state(self, call: Call) -> AbstractAsyncContextManager[None]:
-        control = self.replay.control
-        return control.queueing(call, self._has_state) if control else self._has_state
+    def _holding_state(self, call: Call, step: StepFunction) -> AbstractAsyncContextManager[None]:
+        def hold(lock: asyncio.Lock) -> AbstractAsyncContextManager[None]:
+            return self.replay.control.queueing(call, lock) if self.replay.control else lock
+
+        if step.retry.limit or self.replay.permits:
+            from tallystick.runs.permits import permits_of
+
+            if permits := permits_of(self):
+                return permits.state_turns.holding(call, hold, self._has_state)
+        return hold(self._has_state)
 
     @contextmanager
     def _comparing_closures(self, call: Call, function: object) -> Iterator[None]:

@@ -74,7 +74,7 @@ class WorkflowPermits(Permits):
         """Return how long the run keeps its worker while it only waits, or None if it is not to be suspended."""
         count = len(self._steps) + len(self._blocks)
         has_other_waits = len(self._suspension.waits) > count
-        if len(self._wakeable) < len(self._lines):
+        if len(self._wakeable) < len(self._lines) or self.state_turns.is_ending_wait:
             return None
         if self._run.replay.skips_pauses or (has_other_waits and len(self._steps) <= 1) or not count:
             return usual_s

@@ -316,6 +316,57 @@ async def test_blocks_beside_a_wait_are_no_circle_and_are_replayed_in_order(clus
         assert await (await client.agent("a").start(counting)).result(timeout_s=100) == [0, 1, 2]
 
 
+@tallystick.step
+async def add_to_state(state, what, calls_limited=False):
+    if calls_limited:
+        await alone(what)
+    state.setdefault("added", []).append(what)
+    return state["added"]
+
+
+@tallystick.step(name="add_with_permit", limit=ONE, once_per="what")
+async def add_with_permit(state, what):
+    state.setdefault("added", []).append(what)
+
+
+@tallystick.workflow
+async def sharing_state(agent, pause_s=0, is_inner=False):
+    entered = asyncio.Event()
+
+    async def block():
+        async with agent.limit(ONE):
+            entered.set()
+            await (agent.sleep(pause_s) if pause_s else note("entered"))
+            await add_to_state("first")
+            await add_to_state("second")
+
+    async def step(what):
+        await entered.wait()
+        await (add_to_state(what, calls_limited=True) if is_inner else add_with_permit(what))
+
+    await asyncio.gather(block(), *map(step, "a" if is_inner else "aab"))
+    return await add_to_state("last")
+
+
+@pytest.mark.parametrize(
+    ("function", "pause_s"), [(sharing_state.function, 0), (sharing_state, 0), (sharing_state, 60)]
+)
+@simulated()
+async def test_a_step_that_waits_for_a_permit_leaves_the_state_to_its_holder(cluster, client, function, pause_s):
+    async with asyncio.timeout(100):
+        assert await client.agent("a").run(function, pause_s) == ["first", "second", "a", "b", "last"]
+    assert await permits(client) == []
+
+
+@simulated()
+async def test_a_call_inside_a_step_is_refused_if_all_holders_need_its_state(cluster, client):
+    async with client.worker(sharing_state):
+        run = await client.agent("a").start(sharing_state, is_inner=True)
+        with pytest.raises(Conflict, match="holders of all permits need the state") as refused:
+            await run.result(timeout_s=100)
+    assert refused.value.reason is Reason.RUN_CIRCLE
+
+
 @simulated()
 async def test_a_step_that_does_not_wait_takes_one_more_commit(cluster, client, monkeypatch):
     commits, propose = [], ReplicatedLog.propose
