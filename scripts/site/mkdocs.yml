@@ -139,8 +139,9 @@ nav:
           - reference/limits.md
           - reference/measurements.md
   - Project:
-      - architecture.md
-      - reference/internal-limits.md
       - repository/CHANGELOG.md
-      - repository/CONTRIBUTING.md
       - repository/SECURITY.md
+      - For contributors:
+          - repository/CONTRIBUTING.md
+          - architecture.md
+          - reference/internal-limits.md

@@ -2843,7 +2843,12 @@ class SyncHistory:
         The base is the newest point that both have in common, by the start of a branch or an earlier merge in either
         direction. So a branch that is merged again brings only what is new on it. After a merge is undone, reverted or
         rolled back, it can be made again. The other branch does not change. If both sides changed a number only with
-        `increment`, the increments are added up.
+        `increment`, the increments are added up, unless you pass `resolve` and the two counts differ, or more than
+        64,000 mutations would have to be searched.
+
+        Reverting a merge that is not the newest counts as an ordinary change, which later merges keep and carry to
+        other branches. If two branches are merged into each other simultaneously more than eight times in a row, the
+        next merge may report conflicts that neither side caused.
 
         Example:
             result = agent.history.merge("try-b")

@@ -22,16 +22,17 @@ def write_table(name: str, machine: Mapping[str, str], lines: Sequence[Sequence[
     """Puts a table, whose first line is its head, and a sentence on the machine between the marks of this name."""
     head, *rows = lines
     table = "\n".join("| " + " | ".join(cells) + " |" for cells in (head, ["---"] * len(head), *rows))
-    text = f"\n{table}\n\n{textwrap.fill(_measured_on(machine), 120, break_on_hyphens=False)}\n"
-    PAGE.write_text(replaced(PAGE.read_text(encoding="utf-8"), name, text), encoding="utf-8")
+    page = PAGE.read_text(encoding="utf-8")
+    text = f"\n{table}\n\n{textwrap.fill(_measured_on(machine, page), 120, break_on_hyphens=False)}\n"
+    PAGE.write_text(replaced(page, name, text), encoding="utf-8")
 
 
-def _measured_on(machine: Mapping[str, str]) -> str:
+def _measured_on(machine: Mapping[str, str], page: str) -> str:
+    """Names the versions, and the machine unless the page's introduction already does."""
     version = machine["versions"].partition(",")[0].capitalize()
-    sentence = (
-        f"{version} was measured on {machine['Python']}, with {machine['CPU']}, {machine['memory']} of memory "
-        f"and {machine['file system']}."
-    )
+    where = f"{machine['Python']}, with {machine['CPU']}, {machine['memory']} of memory and {machine['file system']}."
+    introduction = " ".join(page.partition("\n## ")[0].split())
+    sentence = f"These figures are for {version}." if where in introduction else f"{version} was measured on {where}"
     listed = (each for title in _LIBRARIES if title in machine for each in machine[title].split(", "))
     others = ", ".join(each for each in listed if not each.startswith("Tallystick"))
     return f"{sentence} The run also used {others}." if others else sentence

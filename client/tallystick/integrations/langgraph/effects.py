@@ -54,6 +54,15 @@ def once(
     The node's next turn, and a fork of the thread, run the effect again. So does a retry of a node or tool around the
     effect's subgraph or `@task`, with a warning, because LangGraph starts them again.
 
+    Pass what identifies an effect as a JSON argument. A repetition must have the same function and equal arguments.
+    `once` looks only three levels deep into closures and objects, at up to 100 parts of each, and doesn't see global
+    variables or the values of secrets. A counter or a connection in a closure can cause a needless warning. A step of
+    the graph can have about 90,000 effects, or about 60,000 if they are in its tasks and subgraphs.
+
+    If parallel calls share a name, and the node stops before the second one reaches `once`, that call can get the
+    other's result in the next execution, with a warning. The other call then raises `Invalid`, as it can if Tallystick
+    0.2.0 or 0.3.0 began an effect that two tool calls share. Nothing runs twice, but check which effect has happened.
+
     Example:
         def pay(state):
             return {"receipt": once("charge", charge, state["amount"])}
