@@ -13,6 +13,7 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidStatus
 from websockets.typing import Origin
 
+from tallystick import Agent, Limit
 from tallystick.testing.ports import FreeAddresses
 from tallystick.testing.wait import eventually
 from tests.cluster.harness.cluster import Cluster
@@ -44,6 +45,29 @@ def _figures(url: str) -> dict[str, float]:
     }
 
 
+async def _check_limit_waiters(cluster: Cluster, url: str) -> None:
+    may_leave = asyncio.Event()
+
+    async def hold(agent: Agent) -> None:
+        async with agent.limit(Limit("one", concurrency=1)):
+            await may_leave.wait()
+
+    async def waiters() -> float:
+        return (await asyncio.to_thread(_figures, url))["tallystick_limit_waiters"]
+
+    async def all_have_asked() -> bool:
+        return len([each async for each in client.permits()]) == 3
+
+    assert await waiters() == 0
+    async with cluster.connect() as client, asyncio.TaskGroup() as runs:
+        for name in "abc":
+            runs.create_task(client.agent(name).run(hold))
+        await eventually(all_have_asked, within_s=DEADLINE_S, what="one holder and two waiters")
+        assert await waiters() == 2
+        may_leave.set()
+    assert await waiters() == 0
+
+
 async def test_health_and_strangers(tmp_path: Path) -> None:
     addresses = FreeAddresses()  # its block of ports is held as long as this is
     address = next(addresses)
@@ -66,7 +90,7 @@ async def test_health_and_strangers(tmp_path: Path) -> None:
             for name in ("one", "two"):
                 await client.agent(name).start("unserved")
         assert await asyncio.to_thread(_runs, f"http://{address}/metrics") == {"queued": 2, "running": 0, "waiting": 0}
-        assert (await asyncio.to_thread(_figures, f"http://{address}/metrics"))["tallystick_limit_waiters"] == 0
+        await _check_limit_waiters(cluster, f"http://{address}/metrics")
         # Let in, and told that there is no such context. A repeated request would be refused before the handshake.
         for name, origin in (("one", None), ("two", "https://board.example")):
             async with connect(f"ws://{address}/yjs/demo/{name}", origin=_origin(origin)) as socket:

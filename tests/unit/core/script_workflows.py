@@ -2,7 +2,8 @@
 
 `start AGENT ID [delay=MS] [limit=MS] [busy=reject|interrupt] [parent=NUMBER]`; `claim KEY`; `cancel AGENT ID
 [force=1]`; `retry AGENT ID`; `send AGENT KEY`; `schedule AGENT DUE`; `fire AGENT DUE NEXT`; `remove BEFORE`. For the
-run that has an agent's turn: `suspend AGENT [until=MS] [message=1] [run=NUMBER]`; `end AGENT STATUS`; `expire AGENT`.
+run that has an agent's turn: `suspend AGENT [until=MS] [message=1] [run=NUMBER] [contexts=NAME,...]`;
+`end AGENT STATUS`; `expire AGENT`. `wake CONTEXT [ns=NAMESPACE]` wakes the runs that wait for a value in a context.
 Each command takes `now=MS`, and is followed by all runs as they are after it.
 """
 
@@ -10,13 +11,13 @@ from __future__ import annotations
 
 from tallystick_node.core.leases import ExpireLease
 from tallystick_node.core.types import Refusal
-from tallystick_node.core.workflows import inbox, runs, schedules
+from tallystick_node.core.workflows import conditions, inbox, runs, schedules
 from tallystick_node.core.workflows.records import RunStatus
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.workflows import RunFilter
 from tests.unit.storage.state.helpers import START_MS, apply_each, target
 
-VERBS = {"start", "claim", "cancel", "retry", "send", "schedule", "fire", "remove", "suspend", "end", "expire"}
+VERBS = {"start", "claim", "cancel", "retry", "send", "schedule", "fire", "remove", "suspend", "end", "expire", "wake"}
 
 
 def run_line(database, verb, words, options):
@@ -38,6 +39,7 @@ def command_of(rows, verb, words, options):
     now, of, rest = START_MS + number("now"), target(words[0]), words[1:]
     turn = next(((run.number, run.epoch) for run in rows.unended(of, 1)), (0, 0))
     busy, awaited = runs.IfBusy[options.get("busy", "queue").upper()], (number("run"),) if "run" in options else ()
+    values = tuple(condition_on(name) for name in options.get("contexts", "").split(",") if name)
     makers = {
         "start": lambda: runs.StartRun(
             now, of, rest[0], "w", b"[]", time(options.get("delay")), number("limit"), busy, number("parent")
@@ -50,12 +52,17 @@ def command_of(rows, verb, words, options):
         "fire": lambda: schedules.FireSchedule(now, of, "s", time(rest[0]), time(rest[1])),
         "remove": lambda: runs.RemoveEndedRuns(now, time(words[0]), time(words[0])),
         "suspend": lambda: runs.SuspendRun(
-            now, of, *turn, time(options.get("until")), "message" in options, (), awaited
+            now, of, *turn, time(options.get("until")), "message" in options, (), awaited, conditions=values
         ),
         "end": lambda: runs.EndRun(now, of, *turn, RunStatus[rest[0].upper()], b"null"),
         "expire": lambda: ExpireLease(now, of, turn[1], 0),
+        "wake": lambda: conditions.WakeRuns(now, options.get("ns", "demo"), condition_on(words[0])),
     }
     return makers[verb]()
+
+
+def condition_on(context):
+    return conditions.Condition(context, "", "/done", "00" * 16, differs=False, has_existed=True).text
 
 
 def describe(run):
