@@ -8,12 +8,17 @@ from __future__ import annotations
 
 import bisect
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TypeAlias
+from functools import lru_cache
+from typing import Final, TypeAlias
 
 from tallystick_node.contexts.updates.lib0 import check_end, check_writer, malformed, read_number, write_number
 
 Ranges: TypeAlias = tuple[tuple[int, int], ...]
 Deletes: TypeAlias = Mapping[int, Ranges]
+
+_BLOCK_RANGES: Final = 256
+_KEPT_BLOCKS: Final = 1024
+"""The encodings of this many blocks are kept. A digest covers all deletions, but most edits only add to the end."""
 
 
 def normalize(ranges: Iterable[tuple[int, int]]) -> Ranges:
@@ -39,9 +44,8 @@ def merge(first: Deletes, second: Deletes) -> dict[int, Ranges]:
 
 
 def _merge_ranges(mine: Ranges, other: Ranges) -> Ranges:
-    if mine[-1][1] < other[0][0]:
-        return mine + other
-    return normalize(mine + other)
+    untouched = max(bisect.bisect_left(mine, other[0]) - 1, 0)
+    return mine[:untouched] + normalize(mine[untouched:] + other)
 
 
 def subtract(deletes: Deletes, known: Deletes) -> dict[int, Ranges]:
@@ -91,9 +95,20 @@ def write(out: bytearray, deletes: Deletes) -> None:
         ranges = deletes[writer]
         write_number(out, writer)
         write_number(out, len(ranges))
-        for start, end in ranges:
-            write_number(out, start)
-            write_number(out, end - start)
+        for at in range(0, len(ranges), _BLOCK_RANGES):
+            block = ranges[at : at + _BLOCK_RANGES]
+            out += _encode_full_block(block) if len(block) == _BLOCK_RANGES else _encode_block(block)
+
+
+def _encode_block(ranges: Ranges) -> bytes:
+    out = bytearray()
+    for start, end in ranges:
+        write_number(out, start)
+        write_number(out, end - start)
+    return bytes(out)
+
+
+_encode_full_block: Final = lru_cache(_KEPT_BLOCKS)(_encode_block)
 
 
 def encode(deletes: Deletes) -> bytes:
