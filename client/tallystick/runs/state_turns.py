@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from tallystick.errors import Conflict, Reason
 from tallystick.runs.limit_block import AROUND
@@ -114,7 +114,7 @@ class StateTurns:
 
 
 async def _look_until(look: Look, ended: asyncio.Future[Exception]) -> object:
-    looking = asyncio.create_task(look())
+    looking: asyncio.Future[Any] = asyncio.create_task(look())
     try:
         await asyncio.wait([looking, ended], return_when=asyncio.FIRST_COMPLETED)
         if looking.done():
