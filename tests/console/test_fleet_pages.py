@@ -87,3 +87,23 @@ def test_a_read_only_page_has_no_retry_and_explains_bad_filters(browser, endpoin
         for name, words in {"since": "is not a time", "status": "A status is one of", "prefix": "0 runs"}.items():
             expect(tab.open(runs_path(client.namespace, **{name: HOSTILE})).get_by_text(words)).to_be_visible()
         assert "Traceback" not in console.errors()
+
+
+@tallystick.workflow
+def shrug(agent):
+    with pytest.raises(ValueError, match="handled"):
+        agent.client.agent("child").start(complain, "handled").result()
+
+
+@pytest.mark.long
+def test_a_retry_leaves_out_a_child_whose_error_was_handled(tab, client, failed):
+    with client.worker(complain), client.worker(shrug):
+        client.agent("parent").start(shrug).result()
+        page = tab.open(overview_path(client.namespace))
+        expect(tile(page, "Workers")).to_contain_text("in 1 process")
+    button(page, "Retry all 4").click()
+    button(page.get_by_role("dialog"), "Retry").click()
+    expect(page.get_by_text("Queued 3 runs again.")).to_be_visible()
+    assert [run.agent for run in client.runs(status="failed")] == ["child"]
+    tile(page, "Backlog").click()
+    expect(region(page, "Matching runs")).to_contain_text("also counts due schedules")

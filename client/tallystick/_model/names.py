@@ -26,6 +26,15 @@ PAUSES: Final = "tallystick.pauses/"
 QUESTIONS: Final = "tallystick.questions/"
 """Prefix of the agents that hold questions to people. They are in no listing and no team."""
 
+STORE_MARK: Final = "tallystick.store"
+"""An ended lease whose name is a prefix and this word says that an integration keeps its data under that prefix."""
+
+MANAGED_PREFIXES: Final = (
+    *("tallystick.", "claims/", "a2a/", "adk/", "claude/", "langgraph/", "langgraph-store/"),
+    *("openai-agents/", "pydantic-ai/", "strands/"),
+)
+"""These need no `STORE_MARK`. A conversation or board can have several agents, so an old one may still be in use."""
+
 _ESCAPED: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 _ESCAPES: Final = re.compile(r"(?:@[0-9A-F]{2})+")
 # No escape begins like these two marks, so different texts keep different names.

@@ -20,7 +20,7 @@ from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import Retry
 from tallystick._version import __version__
 from tallystick.errors import TallystickError
-from tallystick.v1 import common_pb2, lease_pb2
+from tallystick.v1 import common_pb2, lease_pb2, state_pb2, step_pb2, team_pb2
 
 PROPAGATOR: Final = TraceContextTextMapPropagator()
 
@@ -29,7 +29,14 @@ IN_WORKER: Final = ContextVar("tallystick_in_worker", default=False)
 TRACE_BEGAN_UNIX_MS: Final = ContextVar("tallystick_trace_began", default=0)
 """When the first run of the current trace was started. Children inherit it, so that no trace is endless."""
 BEGAN: Final = "began_unix_ms"
+NO_SPANS: Final = "tallystick-no-spans"
+"""With this metadata, a node stores the id of a call's trace, but makes no spans."""
 
+_MUTATING: Final = (
+    *(state_pb2.AppendRequest, team_pb2.TransactRequest, team_pb2.TransactAndDeleteRequest),
+    *(step_pb2.BeginStepRequest, step_pb2.EndStepRequest, step_pb2.CompleteStepRequest),
+    *(step_pb2.BeginTurnRequest, step_pb2.EndTurnRequest),
+)
 _RENEWALS: Final = (lease_pb2.RenewLeaseRequest, lease_pb2.RenewLeasesRequest)
 """Sent in the background, for all leases of a client: they belong to no trace."""
 
@@ -82,7 +89,10 @@ class TracedCalls(Calls):
     async def _unary(
         self, method: Method[RequestT, AnswerT], request: RequestT, retry: Retry, **options: Any
     ) -> AnswerT:
-        if IN_WORKER.get() or not trace.get_current_span().is_recording() or isinstance(request, _RENEWALS):
+        if not trace.get_current_span().is_recording() or isinstance(request, _RENEWALS):
+            return await super()._unary(method, request, retry, **options)
+        if IN_WORKER.get():
+            method = _propagating(method, None) if isinstance(request, _MUTATING) else method
             return await super()._unary(method, request, retry, **options)
         operation = type(request).__name__.removesuffix("Request")
         with start_span(_tracer, f"tallystick.{operation}", trace.SpanKind.CLIENT) as span:
@@ -95,13 +105,14 @@ class TracedCalls(Calls):
             return answer
 
 
-def _propagating(method: Method[RequestT, AnswerT], span: trace.Span) -> Method[RequestT, AnswerT]:
-    """Return a method that sends the current trace context, and adds an event for each attempt."""
-    carrier: dict[str, str] = {}
+def _propagating(method: Method[RequestT, AnswerT], span: trace.Span | None) -> Method[RequestT, AnswerT]:
+    """Return a method that sends the current trace context, and adds each attempt to the call's span, if any."""
+    carrier = {NO_SPANS: "1"} if span is None else {}
     PROPAGATOR.inject(carrier)
 
     def at(endpoint: Endpoint) -> Any:
-        span.add_event("attempt", {"server.address": endpoint.address})
+        if span is not None:
+            span.add_event("attempt", {"server.address": endpoint.address})
         return lambda request, timeout, metadata: method(endpoint)(
             request, timeout=timeout, metadata=(*metadata, *carrier.items())
         )

@@ -21,8 +21,10 @@ from typing import Any, Final, Self, TypeAlias, TypeVar
 from tallystick._blocking.portal import Portal, unwrapped
 from tallystick._client import Client
 from tallystick._connect import connect
+from tallystick._model.names import MANAGED_PREFIXES
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid
+from tallystick.integrations._store_mark import mark_prefix
 from tallystick.sync import SyncClient
 
 T = TypeVar("T")
@@ -81,7 +83,8 @@ class Connection:
         Invalid: an address is not valid, or `namespace` is not that of the client.
     """
 
-    def __init__(self, store: Store = None, *, namespace: str | None = None) -> None:
+    def __init__(self, store: Store = None, *, namespace: str | None = None, prefix: str | None = None) -> None:
+        self._unmarked = None if prefix in MANAGED_PREFIXES else prefix
         self._lock = threading.Lock()
         self._is_owner = not isinstance(store, Client | SyncClient)
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -110,7 +113,7 @@ class Connection:
 
     async def call(self, work: Work[T]) -> T:
         """Await `work(client)`, from any event loop."""
-        loop = asyncio.get_running_loop()
+        loop, work = asyncio.get_running_loop(), self._marking(work)
         if self._on_loop is not None and (self._loop is loop or self._take(loop)):
             return await work(self._on_loop)
         if self._on_thread is not None:
@@ -124,6 +127,7 @@ class Connection:
         Raises:
             Invalid: an asyncio client was passed in, and this call would block its event loop.
         """
+        work = self._marking(work)
         if self._on_thread is not None:
             return self._thread().run(work(self._on_thread))
         client, home = self._running_elsewhere()
@@ -156,6 +160,21 @@ class Connection:
 
         self._thread().close(close_all)
         return Done(rest if self._loop is running_loop() else None)
+
+    def _marking(self, work: Work[T]) -> Work[T]:
+        """Let the first work that succeeds mark the prefix. It does so afterwards, so that calls keep their order."""
+
+        async def work_and_mark(client: Client) -> T:
+            result, is_settled = await work(client), False
+            if (prefix := self._unmarked) is not None:
+                self._unmarked = None
+                try:
+                    is_settled = await mark_prefix(client, prefix)
+                finally:
+                    self._unmarked = None if is_settled else prefix
+            return result
+
+        return work if self._unmarked is None else work_and_mark
 
     def _take(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Give the asyncio client to this loop, if it is the first one, or if there is no other client to use.

@@ -71,7 +71,7 @@ class TallystickStorage(Connected):
         prefix: str = "strands/",
         search_strategy: SearchStrategy[TallystickStorage] | None = None,
     ) -> None:
-        self._connection = Connection(store, namespace=namespace)
+        self._connection = Connection(store, namespace=namespace, prefix=prefix)
         self._prefix = prefix
         self._key_prefix = ""
         self._namespaced: object = None

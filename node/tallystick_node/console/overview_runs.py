@@ -132,6 +132,8 @@ class Fleet:
             self._alive.show(None, _TOO_OLD if may_read else "needs the right to read all agents")
         else:
             running = formats.count(sum(each.running for each in workers), "run")
+            if (processes := len({formats.holder(each.name) for each in workers})) < len(workers):
+                running += " in 1 process" if processes == 1 else f" in {processes:,} processes"
             self._alive.show(len(workers), f"executing {running}" if workers else "connected", "good")
 
     async def _read_usage(self) -> None:

@@ -77,6 +77,8 @@ class RunsPage:
                 if found.has_more
                 else "."
             )
+            if filters.status == "ready":
+                self._count.text += " The backlog also counts due schedules, which the overview lists."
 
     def _draw_run(self, run: RunInfo) -> None:
         with ui.element().classes("ts-row ts-close"):

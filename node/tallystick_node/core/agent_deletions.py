@@ -95,6 +95,14 @@ class AgentDeletionTables(Protocol):
         """Return when a branch of an agent or one of its leases last changed."""
         ...
 
+    def has_store_mark(self, target: Target) -> bool:
+        """Return whether an integration has marked a prefix of an agent's name as its own."""
+        ...
+
+    def is_awaited(self, target: Target) -> bool:
+        """Return whether a suspended run waits for a value in a branch of an agent."""
+        ...
+
     def is_pinned(self, target: Target) -> bool:
         """Return whether a branch of an agent has a pinned checkpoint, or is in a team checkpoint."""
         ...

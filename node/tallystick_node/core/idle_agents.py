@@ -26,7 +26,9 @@ def why_kept(tables: Tables, target: Target, before_unix_ms: int) -> str:
     questions = tables.agent_deletions.matching(namespace, questions_prefix(agent), "", "", _QUESTIONS_READ)
     reasons = {
         "a lease": any(tables.leases.held_of_agent(namespace, name) for name in (agent, pause_request(agent, MAIN))),
+        "the prefix of an integration": tables.agent_deletions.has_store_mark(target),
         "a kept run": rows.has_runs(target),
+        "a run that waits for its state": tables.agent_deletions.is_awaited(target),
         "a schedule": rows.count_schedules(target),
         "an unread message": rows.count_messages(target),
         "an open question": len(questions) == _QUESTIONS_READ or any(log.seq < ANSWERED_SEQ for log in questions),

@@ -14,7 +14,7 @@ import grpc
 from opentelemetry import trace
 
 from tallystick import __version__
-from tallystick._rpc.tracing import PROPAGATOR, start_span
+from tallystick._rpc.tracing import NO_SPANS, PROPAGATOR, start_span
 from tallystick_node.api.calls import Context
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.encoding.traces import with_trace_id
@@ -53,8 +53,8 @@ def add_trace_id(record: logging.LogRecord) -> bool:
 
 
 def _current_trace_id() -> str:
-    span = trace.get_current_span()
-    return trace.format_trace_id(span.get_span_context().trace_id) if span.is_recording() else ""
+    span = trace.get_current_span().get_span_context()
+    return trace.format_trace_id(span.trace_id) if span.trace_flags.sampled else ""
 
 
 class CallSpans(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # it is generic in the stubs alone
@@ -68,11 +68,15 @@ class CallSpans(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # it is 
         """Return the handler of a call, with a span around it if the call is traced."""
         handler = await continuation(handler_call_details)
         handle: Any = getattr(handler, "unary_unary", None)
-        parent = PROPAGATOR.extract(dict(handler_call_details.invocation_metadata or ()))
+        metadata = dict(handler_call_details.invocation_metadata or ())
+        parent = PROPAGATOR.extract(metadata)
         if handle is None or not trace.get_current_span(parent).get_span_context().trace_flags.sampled:
             return handler
 
         async def traced(request: object, context: Context) -> Any:
+            if NO_SPANS in metadata:
+                with trace.use_span(trace.get_current_span(parent)):
+                    return await handle(request, context)
             with start_span(_tracer, handler_call_details.method.lstrip("/"), trace.SpanKind.SERVER, parent):
                 return await handle(request, context)
 
@@ -87,6 +91,8 @@ class TracedLog(ReplicatedLog):
         trace_id = _current_trace_id()
         if not trace_id:
             return await super().propose(data, timeout_s)
+        if not trace.get_current_span().is_recording():
+            return await super().propose(with_trace_id(data, trace_id), timeout_s)
         with start_span(_tracer, "tallystick.commit", trace.SpanKind.INTERNAL) as span:
             span.set_attribute("tallystick.size_bytes", len(data))
             return await super().propose(with_trace_id(data, trace_id), timeout_s)

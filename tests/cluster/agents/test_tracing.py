@@ -152,3 +152,25 @@ def test_a_client_without_the_extra_is_told_what_to_install(tmp_path: Path, monk
     monkeypatch.delitem(sys.modules, "tallystick._rpc.tracing")
     with pytest.raises(tallystick.Invalid, match=r"\[otel\]"):
         tallystick.connect(tmp_path, tracing=True)
+
+
+@tallystick.workflow
+async def take_note(agent: tallystick.Agent) -> None:
+    await agent.record("note")
+
+
+@pytest.mark.slow
+async def test_the_writes_of_a_workflow_have_its_trace_id_but_no_spans(
+    tmp_path: Path, collector: Collector, tracer: Tracer
+) -> None:
+    async with node(tmp_path, f"127.0.0.1:{collector.server_port}") as cluster:
+        async with tallystick.connect(cluster.endpoint("a"), tracing=True) as client, client.worker(take_note):
+            with tracer.start_as_current_span("request") as request:
+                run = await client.agent("x").start(take_note)
+            await run.result()
+            found = [each.mutation.trace_id async for each in client.agent("x").log() if each.kind == "note"]
+        assert await cluster.stop("a") == 0
+    assert found == [f"{request.context.trace_id:032x}"]
+    served = [span.name.rpartition("/")[2] for span in collector.spans]
+    assert set(served) == {"StartRun", "tallystick.commit"}
+    assert served.count("tallystick.commit") <= served.count("StartRun")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tallystick import ops
+from tallystick import ops, workflow
+from tallystick.integrations._connection import Connection
 from tallystick_node.api import teams
 from tallystick_node.cli.agent import idle
 from tallystick_node.cli.errors import ExitCode
@@ -13,7 +14,7 @@ from tallystick_node.core import limits
 from tallystick_node.versions import Since
 from tests.simulated.cli import test_cli_workflows
 from tests.simulated.cli.test_cli_workflows import records
-from tests.simulated.workflows.harness import simulated
+from tests.simulated.workflows.harness import has_status, simulated
 
 pytestmark = pytest.mark.slow
 says = test_cli_workflows.says
@@ -84,3 +85,29 @@ async def test_unclear_options_and_older_nodes_delete_nothing(cluster, client, s
     monkeypatch.setattr(Replica, "version", Since.IDLE_AGENTS - 1)
     assert "all nodes are upgraded" in (await says(cluster, *DELETE, "--yes")).err
     assert await names_in(client) == {"c"}
+
+
+@simulated()
+async def test_the_agents_of_an_integration_stay_whatever_its_prefix(cluster, client, says):
+    await write_to(client, "c/own-older", "c/owner")
+    for _ in range(2):
+        await Connection(client, prefix="c/own-").call(lambda each: write_to(each, "c/own-newer"))
+    assert [each.epoch async for each in client.leases()] == [1]
+    await cluster.sleep(21)
+    assert "kept 2 agents because of the prefix" in (await says(cluster, *DELETE, "--yes")).out
+    assert await names_in(client) == {"c/own-older", "c/own-newer"}
+
+
+@workflow
+async def await_two(agent):
+    await agent.wait_for(agent.client.agent("c/1"), path="/n", equals=2)
+
+
+@simulated()
+async def test_an_agent_stays_while_a_run_waits_for_its_state(cluster, client, says):
+    await write_to(client, "c/1", "c/11")
+    async with client.worker(await_two):
+        await has_status(await client.agent("w").start(await_two), "waiting")
+    await cluster.sleep(21)
+    await says(cluster, *DELETE, "--yes")
+    assert await names_in(client) == {"c/1", "w"}

@@ -62,7 +62,7 @@ class _Base(Connected):
             raise Invalid(f"the prefix has more than {PREFIX_CHARS} characters", metadata={"field": "prefix"})
         self.owner_resolver = owner_resolver
         self._prefix = prefix
-        self._connection = Connection(store, namespace=namespace)
+        self._connection = Connection(store, namespace=namespace, prefix=prefix)
         self._tasks = Tasks()
 
     async def list(self, params: ListTasksRequest, context: ServerCallContext) -> ListTasksResponse:

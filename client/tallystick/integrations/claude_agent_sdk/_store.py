@@ -84,7 +84,7 @@ class TallystickSessionStore(Connected, SessionStore):
 
     def __init__(self, store: Store = None, *, namespace: str | None = None, prefix: str = "claude/") -> None:
         self._names = _Names(prefix)
-        self._connection = Connection(store, namespace=namespace)
+        self._connection = Connection(store, namespace=namespace, prefix=prefix)
         self._writing = KeyedLocks()
 
     async def append(self, key: SessionKey, entries: list[SessionStoreEntry]) -> None:

@@ -39,7 +39,7 @@ class TallystickSessionService(Connected, BaseSessionService):
 
     def __init__(self, store: Store = None, *, namespace: str | None = None, prefix: str = "adk/") -> None:
         self._names = Names(prefix)
-        self._connection = Connection(store, namespace=namespace)
+        self._connection = Connection(store, namespace=namespace, prefix=prefix)
         self._locks: WeakValueDictionary[tuple[int, int], asyncio.Lock] = WeakValueDictionary()
         self._appends: set[asyncio.Task[None]] = set()
 

@@ -112,7 +112,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         self._histories: Recent[deltas.Known] = Recent()
         self._in_flight = InFlight()
         self._running_tasks = RunningTasks()
-        self._connection = Connection(store, namespace=namespace)
+        self._connection = Connection(store, namespace=namespace, prefix=prefix)
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that the config names, or else the newest one; None if there is none.

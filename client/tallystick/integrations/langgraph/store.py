@@ -109,7 +109,7 @@ class TallystickStore(Connected, BaseStore):
         self.embeddings = None if self._index is None else self._index.embeddings
         self._prefix = prefix
         self._listings = Listings(prefix, max(cache_bytes, 0))
-        self._connection = Connection(store, namespace=namespace)
+        self._connection = Connection(store, namespace=namespace, prefix=prefix)
         self._sweeper = _Sweeper()
 
     def batch(self, ops: Iterable[Op]) -> list[Result]:

@@ -50,7 +50,7 @@ class TallystickSessions(Connected):
     """
 
     def __init__(self, store: Store = None, *, namespace: str | None = None, prefix: str = "openai-agents/") -> None:
-        self._connection = Connection(store, namespace=namespace)
+        self._connection = Connection(store, namespace=namespace, prefix=prefix)
         self._prefix = prefix
 
     def session(

@@ -82,7 +82,7 @@ class TallystickConversationStore(Connected, ConversationStore):
     """
 
     def __init__(self, store: Store = None, *, namespace: str | None = None, prefix: str = "pydantic-ai/") -> None:
-        self._connection = Connection(store, namespace=namespace)
+        self._connection = Connection(store, namespace=namespace, prefix=prefix)
         self._conversations = prefix + "conversations/"
         self._records = prefix + "records/"
         self._histories = Histories(self._conversations)

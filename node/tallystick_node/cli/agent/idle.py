@@ -9,6 +9,7 @@ from typing import Final
 import click
 
 from tallystick._model.log import Consistency
+from tallystick._model.names import MANAGED_PREFIXES
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._shared.calls import ClientCalls, calls_of
 from tallystick.teams.deletion import forget_deleted
@@ -16,12 +17,6 @@ from tallystick.v1 import team_pb2
 from tallystick_node.cli.confirm import confirm
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.output import pluralize, write_json
-
-MANAGED_PREFIXES: Final = (
-    *("tallystick.", "claims/", "a2a/", "adk/", "claude/", "langgraph/", "langgraph-store/"),
-    *("openai-agents/", "pydantic-ai/", "strands/"),
-)
-"""One conversation or board can consist of several of these agents, so an old one may belong to something in use."""
 
 _FEATURE: Final = "deleting idle agents"
 

@@ -28,8 +28,8 @@ def delete(
     """Delete an agent, or all idle agents with a prefix.
 
     All their data goes with them, also what `once_per` remembers. An agent with a lease, a kept run, a schedule, an
-    unread message, an open question or a pin is not idle. The agents of claims and integrations stay too, but if you
-    gave an integration a prefix of your own, pass that as --skip.
+    unread message, an open question or a pin is not idle. The agents of claims and integrations stay too. If only
+    0.3.0 or older has used an integration with a prefix of your own, pass that prefix as --skip.
     """
     if name is None and prefix and idle_s:
         from tallystick_node.cli.agent.idle import delete_idle

@@ -207,9 +207,12 @@ async def _cancel(connection: Connection, name: str, run_id: str, *, force: bool
 @_OPTIONAL_AGENT
 @_OPTIONAL_ID
 @selection_options
+@click.option("--children", is_flag=True, help="Let filters also select runs that failed while their parent was open.")
 @YES
 @connection_options
-def retry(connection: Connection, name: str | None, run_id: str | None, selection: Selection, *, yes: bool) -> None:
+def retry(
+    connection: Connection, name: str | None, run_id: str | None, selection: Selection, *, children: bool, yes: bool
+) -> None:
     """Queue a failed run again, or all runs that filters select.
 
     The run keeps the results of its finished steps, and forgets only the error that ended it.
@@ -228,7 +231,7 @@ def retry(connection: Connection, name: str | None, run_id: str | None, selectio
     if single := selection.single(name, run_id):
         asyncio.run(_retry(connection, *single))
     else:
-        asyncio.run(change_all(connection, selection.among("failed"), "Retry", change, yes=yes))
+        asyncio.run(change_all(connection, selection.among("failed"), "Retry", change, yes=yes, children=children))
 
 
 async def _retry(connection: Connection, name: str, run_id: str) -> None:

@@ -10,10 +10,13 @@ from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 import click
+from click.core import ParameterSource
 
 from tallystick import Client, Refused, RunInfo, RunStatus
+from tallystick._shared.calls import calls_of
 from tallystick._util.printable import one_line
-from tallystick.workflows.store import LONGEST_S
+from tallystick.workflows.bulk_retry import without_children
+from tallystick.workflows.store import LONGEST_S, WorkflowStore
 from tallystick_node.cli.confirm import ask
 from tallystick_node.cli.connection import Connection, complete_agent
 from tallystick_node.cli.errors import CliError, ExitCode
@@ -61,6 +64,10 @@ class Selection(NamedTuple):
 
     def single(self, *names: str | None) -> tuple[str, str] | None:
         """Return the agent and the id if the arguments name one run, or None if the filters select the runs."""
+        context = click.get_current_context()
+        for name, value in self._asdict().items():  # An unset variable of a script must not select all runs.
+            if value == "" and context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+                raise click.UsageError(f"--{name} is empty; give it a value, or leave it out")
         given = [each for each in names if each is not None]
         if len(given) != (0 if any(self) else 2):
             raise click.UsageError("name one run with AGENT and ID, or select runs with filters such as --since 1h")
@@ -116,6 +123,7 @@ async def change_all(
     *,
     yes: bool,
     oldest_first: bool = True,
+    children: bool = True,
 ) -> None:
     """Count the selected runs, ask, and change exactly those. A run that is refused doesn't stop the others."""
     runs, changed = list[RunInfo](), 0
@@ -124,6 +132,12 @@ async def change_all(
             runs.append(run)
             if len(runs) > CHANGED_RUNS:
                 raise CliError(f"more than {CHANGED_RUNS} runs match", ExitCode.REFUSED, "Select a shorter period.")
+        if not children:
+            calls, found = calls_of(client), len(runs)
+            runs = await without_children(WorkflowStore(calls, client.namespace, calls.actor), runs)
+            if left := found - len(runs):
+                note = f"Left out {_count(left)} whose parent may have handled the error. Add --children to retry all."
+                click.echo(note, err=True)
     click.echo(_summary(runs), err=True)
     if runs and not yes:
         ask(f"{verb} {_count(len(runs))}?", f"{_count(len(runs))} would be changed", "nothing was changed")

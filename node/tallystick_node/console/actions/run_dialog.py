@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from tallystick import Agent, Refused, RunInfo
+from tallystick.workflows.bulk_retry import without_children
 from tallystick_node.console import formats
 from tallystick_node.console.actions.dialog import ActionDialog, name_of
 from tallystick_node.console.actions.refusal import NotSent, parse
@@ -37,11 +38,18 @@ async def retry_all(runs: Sequence[RunInfo], on_done: Callable[[], object], dial
     workflows = Counter(run.workflow for run in runs).most_common()
     text("\n".join(f"{formats.count(number, 'run')} of {name}" for name, number in workflows)).classes("ts-quote")
     text("Each run keeps the results of its steps, even of those that its cleanup has undone, and repeats what failed.")
-    left, refusals = list(runs), list[str]()
+    safe = {(run.agent, run.id) for run in await without_children(store_of(dialog.view.client), runs)}
+    left, refusals, spared, choice = list(runs), list[str](), list[RunInfo](), None
+    if children := len(runs) - len(safe):
+        leave = f"Leave out {formats.count(children, 'run')} whose parent may have handled the error."
+        choice = dialog.options("Children", [leave, "Retry all, even if a parent has taken a fallback."], 0)
 
     async def write() -> None:
         while left:
             run = left[-1]
+            if choice is not None and not choice.value and (run.agent, run.id) not in safe:
+                spared.append(left.pop())
+                continue
             dialog.set_status(f"Retrying run {len(runs) - len(left) + 1:,} of {len(runs):,}…", may_close=False)
             try:  # With the listed count, nothing happens to a run that its parent or a person has retried meanwhile.
                 await store_of(dialog.view.client).retry(run.agent, run.id, run.retries)
@@ -51,7 +59,7 @@ async def retry_all(runs: Sequence[RunInfo], on_done: Callable[[], object], dial
 
     await dialog.ask({"Retry": write})
     on_done()
-    outcome = f"Queued {formats.count(len(runs) - len(refusals), 'run')} again."
+    outcome = f"Queued {formats.count(len(runs) - len(refusals) - len(spared), 'run')} again."
     if refusals:
         dialog.notice.show(f"{outcome} {'. '.join(refusals)}.")
         await dialog.ask({})

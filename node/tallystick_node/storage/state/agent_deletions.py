@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from tallystick._model.names import STORE_MARK
 from tallystick_node.core.types import MAIN, LogRecord, Target
+from tallystick_node.core.workflows.conditions import Source
+from tallystick_node.core.workflows.records import WaitKind
 from tallystick_node.storage.checksums import check_sum
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import SqliteConnection
@@ -40,6 +43,24 @@ class SqlAgentDeletionTables:
             target[:2],
         )
         return max(int(unix_ms or 0) for (unix_ms,) in rows)
+
+    def has_store_mark(self, target: Target) -> bool:
+        self._flush()
+        query = (
+            "WITH RECURSIVE cuts(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM cuts WHERE n < length(?2))"
+            " SELECT 1 FROM cuts CROSS JOIN leases WHERE namespace = ?1 AND agent = substr(?2, 1, n) || ?3 LIMIT 1"
+        )
+        return self._sql.row(query, (*target[:2], STORE_MARK)) is not None
+
+    def is_awaited(self, target: Target) -> bool:
+        self._flush()
+        if self._sql.row("SELECT 1 FROM sqlite_schema WHERE name = ?", ("run_waits",)) is None:
+            return False  # The first run creates the table.
+        branches = self._sql.rows("SELECT branch FROM logs WHERE namespace = ? AND agent = ?", target[:2])
+        prefixes = (Source(target.namespace, target.agent, branch).prefix for (branch,) in branches)
+        query = "SELECT 1 FROM run_waits WHERE namespace = ? AND kind = ? AND name > ? AND name < ? LIMIT 1"
+        kind = int(WaitKind.VALUE)
+        return any(self._sql.row(query, (target.namespace, kind, each, each + AFTER_ANY_NAME)) for each in prefixes)
 
     def is_pinned(self, target: Target) -> bool:
         self._flush()
