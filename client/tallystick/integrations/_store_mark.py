@@ -1,4 +1,4 @@
-"""Tells the nodes which prefix an integration uses, so that they never delete its agents as idle.
+"""Marks the prefix that an integration uses, so that the nodes never delete its agents as idle.
 
 The mark is an ended lease, because that needs only the rights for the prefix, and appears in no listing of agents.
 """

@@ -47,3 +47,18 @@ async def test_an_empty_filter_is_refused(cluster, client, says):
         said = await says(cluster, "run", "cancel", "--status", "queued", option, "", "--yes")
         assert f"{option} is empty" in said.err
     assert await run.status() == "queued"
+
+
+@tallystick.workflow
+async def dispatch_and_wait(agent):
+    with suppress(ConnectionError):
+        await (await agent.client.agent("handled").start(by_express)).result()
+    await agent.ask("Send it by post?")
+
+
+@simulated()
+async def test_the_child_of_an_open_parent_is_left_out(cluster, client, says):
+    async with client.worker(dispatch_and_wait, by_express):
+        await client.agent("parent").start(dispatch_and_wait)
+        await cluster.sleep(5)
+    assert "Left out 1 run" in (await says(cluster, "run", "retry", "--since", "1h", "--yes")).err

@@ -111,3 +111,13 @@ async def test_an_agent_stays_while_a_run_waits_for_its_state(cluster, client, s
     await cluster.sleep(21)
     await says(cluster, *DELETE, "--yes")
     assert await names_in(client) == {"c/1", "w"}
+
+
+@simulated()
+async def test_a_recent_answer_keeps_the_agent_that_asked(cluster, client, says):
+    await write_to(client, "c/1")
+    with pytest.raises(TimeoutError):
+        await client.agent("c/1").ask("Sure?", id="q", response_schema={"type": "string"}, timeout_s=0)
+    await cluster.sleep(21)
+    await client.answer("q", "yes")
+    assert records(await says(cluster, *DELETE, "--yes", "--json")) == [{"deleted": 0, "kept": {"recent use": 1}}]
