@@ -13,7 +13,7 @@ ask = tallystick.step(model.ask)  # A step that fails is tried five times, with 
 
 
 async def investigate(agent, team, task):
-    content = await agent.read_context(team)  # A replay gets the same content, though the plan has changed since.
+    content = await agent.read_context(team, key=task)  # A replay gets the same content.
     try:
         finding = await ask(
             f"{content['tasks'][task]['question']}\nThe others have found: {content.get('findings', [])}"
@@ -22,12 +22,14 @@ async def investigate(agent, team, task):
         finding = None
 
     def hand_in(plan):
+        if task not in plan.board("tasks").tasks(status="open"):
+            return  # Another researcher was cancelled between its edit and the end of its claim.
         if finding:
             plan.list("findings").append(finding)
         plan.board("tasks").set(task, status="done" if finding else "failed")
         plan.counter("open").add(-1)
 
-    await agent.edit_context(team, hand_in)
+    await agent.edit_context(team, hand_in, key=task)
 
 
 @tallystick.workflow(strict=True)
@@ -35,7 +37,7 @@ async def researcher(agent, team, tasks):
     for task in tasks:
         try:
             claim = await agent.claim(team, "tasks", task)
-        except tallystick.Conflict:
+        except (tallystick.Conflict, tallystick.StaleOwner):
             continue  # Another researcher has this task.
         await investigate(agent, team, task)
         await claim.finish()
@@ -47,6 +49,8 @@ async def research(agent, topic):
     questions = [line for line in listed.splitlines() if line.strip()][:QUESTIONS]
 
     def add_tasks(plan):
+        if list(plan.board("tasks")):
+            raise ValueError(f"{agent.name} already has a plan, so choose another agent for a new report")
         for number, question in enumerate(questions, 1):
             plan.board("tasks").add(f"{number:02}", question=question)
         plan.counter("open").add(len(questions))

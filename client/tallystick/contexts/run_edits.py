@@ -13,7 +13,6 @@ import asyncio
 import base64
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from functools import partial
 from typing import Final, cast
 from weakref import WeakKeyDictionary, ref
 
@@ -21,11 +20,13 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._shared.calls import ClientCalls
 from tallystick.causality.read_tracker import caller_thread
+from tallystick.contexts.edit_functions import fingerprint, name_of, plain_inputs
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.run_replica import Draft, RunReplica
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Undecided
 from tallystick.runs.notes import EDIT, Note, Notes
+from tallystick.runs.pitfalls import differing, warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.retry import mark_ordinary, refused_by_older_nodes
 from tallystick.runs.scope import CURRENT, Scope
@@ -33,6 +34,7 @@ from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import context_pb2
 from tallystick.workflows.control import EDIT_CONTEXT, READ_CONTEXT
 from tallystick.workflows.execution import Execution
+from tallystick.workflows.used_contexts import has_used, record_use
 
 KEPT_REPLICAS: Final = 32
 """A client keeps the replicas of this many contexts between the calls of its runs."""
@@ -62,6 +64,7 @@ class RunEdits:
             async with self._turn(name):
                 replica = self._take_replica(name)
                 await replica.refresh(_PATIENCE_S)
+                await record_use(execution, name, replica.info.guid)
                 _, content = replica.edit(Draft.to_json)
                 self._keep_replica(name, replica)
             return await execution.run.replay.keep(call, content)
@@ -75,34 +78,58 @@ class RunEdits:
         if not callable(function):
             raise Invalid("agent.edit_context needs a function that gets the context", metadata={"field": "function"})
         scope, replay = cast("Scope", CURRENT.get()), execution.run.replay
+        own = fingerprint(function) if key == "" else ""
+
+        def watched(draft: Draft) -> object:
+            before = plain_inputs(function)
+            result = function(draft)
+            if changed := differing(before, plain_inputs(function)):
+                warn_once(
+                    f"the function of agent.edit_context in workflow {execution.run.workflow} changed "
+                    f"{', '.join(changed)}. A replay skips the function, so that change is lost. Return the value"
+                )
+            return result
 
         def make(call: Call) -> Awaitable[JSON]:
             async def effect(effect_key: str) -> JSON:
                 del effect_key
                 # A pause of the agent waits for the block, so it never holds up the turns of other runs.
                 async with execution.gate.step(may_join=True), self._turn(name):
-                    return await self._edit_once(replay.notes, digest_of(call.name), name, function)
+                    return await self._edit_once(execution, digest_of(call.name), name, watched, own)
 
             return replay.store(call, effect)
 
-        named = function.func if isinstance(function, partial) else function
-        identity: JSON = [name, getattr(named, "__name__", ""), key]
+        # The next attempt at a step may have got another answer from its model, and must not add that as well.
+        inputs: list[JSON] = [] if key != "" or scope.inside else [*plain_inputs(function).values()]
+        identity: JSON = [name, name_of(function), key, inputs]
         if scope.inside:
             _check_one_task(scope, digest_of(identity))
-        return await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name)
+        made = cast("dict[str, JSON]", await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name))
+        if own and made["function"] != own:
+            warn_once(
+                f"workflow {execution.run.workflow} skips an edit of context {name!r}, because it takes it for a "
+                "stored edit that had other code or values. If these are different edits, one is lost and another may "
+                "be made twice. Give each edit a `key`"
+            )
+        return made["result"]
 
-    async def _edit_once(self, notes: Notes, key: str, name: str, function: Callable[[Draft], object]) -> JSON:
+    async def _edit_once(
+        self, execution: Execution, key: str, name: str, function: Callable[[Draft], object], own: str
+    ) -> JSON:
+        """Return the result and the fingerprint of the function that has made the edit. `own` is that of this one."""
+        notes = execution.run.replay.notes
         if (note := notes.get(EDIT, key)) is not None and await self._send(notes, note, may_repeat=True) is None:
             return cast("JSON", note.value["result"])
         for _ in range(_ATTEMPTS):
-            replica = await self._replica_to_edit(notes, name)
+            replica = await self._replica_to_edit(execution, name)
             replica.take_writer(self._writers.take_kept(name))
             unused = replica.kept_writer()
             try:
-                update, result = replica.edit(function)
+                update, returned = replica.edit(function)
             except Exception:
                 self._writers.keep(name, unused)
                 raise
+            result: JSON = {"result": returned, "function": own}
             refusal = None
             if update:
                 request = context_pb2.EditForRunRequest(
@@ -117,16 +144,18 @@ class RunEdits:
                 return result
         raise cast("Refused", refusal)
 
-    async def _replica_to_edit(self, notes: Notes, name: str) -> RunReplica:
-        """Return a fresh replica. A missing context is created, unless this run has edited it, so it was deleted."""
+    async def _replica_to_edit(self, execution: Execution, name: str) -> RunReplica:
+        """Return a fresh replica. A missing context is created, unless this run has used it, so it was deleted."""
         replica = self._take_replica(name)
         try:
             await replica.refresh(_PATIENCE_S)
         except NotFound:
-            if any(note.value["context"] == name for note in notes.of_kind(EDIT)):
+            edits = execution.run.replay.notes.of_kind(EDIT)
+            if has_used(execution, name) or any(note.value["context"] == name for note in edits):
                 raise
             await self._contexts.create(name, exist_ok=True)
             await replica.refresh(_PATIENCE_S)
+        await record_use(execution, name, replica.info.guid)
         return replica
 
     async def _send(self, notes: Notes, note: Note, *, may_repeat: bool) -> Refused | None:

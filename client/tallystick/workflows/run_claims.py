@@ -35,6 +35,7 @@ from tallystick.workflows.claim_table import (
     raise_claimed,
 )
 from tallystick.workflows.execution import Execution, current_execution
+from tallystick.workflows.used_contexts import record_use
 
 _DISTANT_UNIX_MS: Final = 32_503_680_000_000
 """The year 3000. Older clients know nothing of runs, and see a claim that lasts until then."""
@@ -106,6 +107,7 @@ async def claim(execution: Execution, context: str, board: str, task: str) -> Ru
         async def effect(effect_key: str) -> JSON:
             del effect_key
             found = await store.calls.client.describe_context(context, consistency=Consistency.LINEARIZABLE)
+            await record_use(execution, context, found.guid)
             await _change(execution, log := claims_agent(found.guid, board), task, "claim", change)
             return {"log": log, "holder": own.holder, "epoch": own.epoch, "retries": run.retries}
 

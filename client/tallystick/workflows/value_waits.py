@@ -8,9 +8,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Protocol
 
+import orjson
+
 from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text, decode, encode
+from tallystick._model.log import Consistency
 from tallystick._model.value_digest import value_digest
 from tallystick._shared.calls import calls_of
 from tallystick.errors import Invalid, NotFound, Reason, Unavailable
@@ -21,6 +24,7 @@ from tallystick.v1 import workflow_pb2 as pb
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
+from tallystick.workflows.used_contexts import has_used, record_use
 from tallystick.workflows.waits import WAIT_FOR
 
 _UPGRADE_MS: Final = 10_000
@@ -52,7 +56,7 @@ async def wait_for(
     branch = getattr(target, "branch", "")
     if (target.name, branch) == execution.agent[1:]:
         raise Invalid("a run cannot wait for the state of its own agent. Send it a message, and use agent.receive")
-    digest = value_digest(decode(encode(to_json(differs_from if equals is ... else equals))))
+    digest = value_digest(orjson.loads(encode(to_json(differs_from if equals is ... else equals))))
     condition = pb.ValueCondition(name=target.name, branch=branch, path=path, digest=digest, differs=equals is ...)
     identity: JSON = [target.name, branch, path, digest.hex(), condition.differs]
     timeout_s = None if timeout_s is None else milliseconds("timeout_s", timeout_s) / 1000
@@ -71,17 +75,21 @@ async def _value(execution: Execution, condition: pb.ValueCondition, wait: Wait)
     what = f"{'agent' if condition.branch else 'context'} {condition.name!r}"
     is_over, pause_s = wait.until_unix_ms == 0, 0.0
     while True:
+        has_existed = notes.get(EXISTED, key) if condition.branch else has_used(execution, condition.name)
         found = await compare(store, condition)
-        if not found.exists and notes.get(EXISTED, key):
+        if has_existed and not found.exists:
             reason = Reason.AGENT_NOT_FOUND if condition.branch else Reason.CONTEXT_NOT_FOUND
             raise NotFound(f"{what} was deleted while run {execution.id!r} waited for it", reason=reason)
+        if found.exists and not condition.branch:
+            context = await store.calls.client.describe_context(condition.name, consistency=Consistency.LINEARIZABLE)
+            await record_use(execution, condition.name, context.guid)
         if found.value:
             return decode(found.value)
         if is_over:
             error = TimeoutError(f"{what} did not get the awaited value at {condition.path!r} in time")
             mark_final(error)
             raise error
-        if found.exists and not notes.get(EXISTED, key):
+        if found.exists and condition.branch and not has_existed:
             notes.add(EXISTED, key, {})
         condition.has_existed = found.exists
         look = partial(_changed, store, condition, pause_s)

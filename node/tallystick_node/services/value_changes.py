@@ -51,7 +51,10 @@ class Content:
 
     def value_at(self, path: str) -> JsonValue:
         """Return the value at a JSON Pointer, or None if there is none."""
-        value = value_at(self._root, list(parse_pointer(path)))
+        parts = list(parse_pointer(path))
+        value = value_at(self._root, [*parts])
+        if value is MISSING and parts[2:]:  # Maps have keys such as "t1/status", whose slash is easily left unescaped.
+            value = value_at(self._root, [parts[0], "/".join(parts[1:])])
         return None if value is MISSING else cast("JsonValue", value)
 
     def meets(self, condition: Condition) -> bool:

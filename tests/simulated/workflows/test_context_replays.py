@@ -1,0 +1,139 @@
+"""A replay takes neither one edit for another, nor one context for another."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+import tallystick
+from examples.research import team
+from tests.simulated.workflows.harness import happened, has_status, simulated
+
+pytestmark = pytest.mark.slow
+
+
+def add_item(item, plan):
+    plan.list("items").append(item)
+
+
+FORMS = {
+    "closure": lambda item: lambda plan: add_item(item, plan),
+    "default": lambda item: lambda plan, item=item: add_item(item, plan),
+    "partial": lambda item: partial(add_item, item),
+}
+
+
+@tallystick.workflow
+async def edits_in_any_order(agent, form):
+    happened.append("began")
+    for item in "ab" if len(happened) == 1 else "ba":
+        await agent.edit_context("plan", FORMS[form](item))
+        await agent.sleep(3)
+    return (await agent.read_context("plan"))["items"]
+
+
+@pytest.mark.parametrize("form", FORMS)
+@simulated(contexts=True)
+async def test_the_values_of_a_function_identify_its_edit(cluster, client, form, caplog):
+    assert await client.agent("ann").run(edits_in_any_order, form) == ["a", "b"]
+    assert "skips an edit" not in caplog.text
+
+
+@tallystick.workflow
+async def edits_with_changing_values(agent):
+    @tallystick.step
+    async def answer_and_edit():
+        happened.append("attempt")
+        await agent.edit_context("plan", partial(add_item, len(happened)))
+        if len(happened) == 1:
+            raise ConnectionError
+
+    await agent.edit_context("plan", partial(add_item, len(happened)), key="first")
+    await answer_and_edit()
+    await agent.sleep(5)
+    return (await agent.read_context("plan"))["items"]
+
+
+@simulated(contexts=True)
+async def test_other_values_repeat_no_edit_that_has_a_key_or_is_in_a_step(cluster, client, caplog):
+    async with client.worker(edits_with_changing_values):
+        assert await (await client.agent("ann").start(edits_with_changing_values)).result() == [0, 1]
+    assert "skips an edit" in caplog.text
+
+
+@tallystick.workflow
+async def edits_carelessly(agent):
+    if not happened:
+        await agent.edit_context("plan", lambda plan: add_item("failed", plan))
+        raise ConnectionError
+    await agent.edit_context("plan", lambda plan: add_item("done", plan))
+    seen = []
+    await agent.edit_context("plan", lambda plan: seen.extend(plan.list("items")))
+
+
+@simulated(contexts=True)
+async def test_another_lambda_and_a_changed_variable_get_warnings(cluster, client, caplog):
+    with pytest.raises(ConnectionError):
+        await client.agent("ann").run(edits_carelessly)
+    happened.append("mended")
+    await client.agent("ann").run(edits_carelessly)
+    assert "skips an edit" in caplog.text
+    assert "changed seen" in caplog.text
+
+
+USES = {
+    "read": lambda agent: agent.read_context("plan"),
+    "edit": lambda agent: agent.edit_context("plan", partial(add_item, 1)),
+    "claim": lambda agent: agent.claim("plan", "tasks", "t1"),
+    "wait": lambda agent: agent.wait_for(agent.client.context("plan"), path="/missing", equals=None),
+}
+
+
+@tallystick.workflow
+async def uses_context_twice(agent, first, second):
+    await USES[first](agent)
+    await agent.receive()
+    await USES[second](agent)
+
+
+@pytest.mark.parametrize("is_made_again", [False, True])
+@simulated(contexts=True)
+async def test_a_run_notices_that_its_context_was_deleted(cluster, client, is_made_again):
+    await client.create_context("plan")
+    pairs = {"read": "edit", "claim": "edit", "edit": "wait", "wait": "read"}
+    async with client.worker(uses_context_twice):
+        runs = {first: await client.agent(first).start(uses_context_twice, first, pairs[first]) for first in pairs}
+        for run in runs.values():
+            await has_status(run, "waiting")
+        await client.delete_context("plan")
+        if is_made_again:
+            await client.create_context("plan")
+        for name, run in runs.items():
+            await client.agent(name).send("go on")
+            with pytest.raises(tallystick.NotFound):
+                await run.result()
+        await client.create_context("plan", exist_ok=True)
+        await runs["read"].retry()
+        await runs["read"].result()
+
+
+@tallystick.workflow
+async def waits_for_field(agent):
+    await agent.edit_context("plan", lambda plan: plan.map("tasks").set_many({"t1/hash": b"x"}))
+    return await agent.wait_for(agent.client.context("plan"), path="/tasks/t1/hash", equals=b"x", timeout_s=0) == b"x"
+
+
+@simulated(contexts=True)
+async def test_a_wait_finds_bytes_under_a_key_with_a_slash(cluster, client):
+    assert await client.agent("ann").run(waits_for_field)
+
+
+@simulated(contexts=True)
+async def test_the_research_team_neither_repeats_a_finding_nor_reuses_a_plan(cluster, client):
+    async with client.context("bees") as plan:
+        plan.board("tasks").add("01", question="Why?", status="done")
+    await client.agent("bees/0").run(team.researcher, "bees", ["01"])
+    assert "findings" not in await client.stored_context("bees").to_json()
+    with pytest.raises(ValueError, match="already has a plan"):
+        await client.agent("bees").run(team.research, "wasps")
