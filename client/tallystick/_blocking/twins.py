@@ -2255,11 +2255,11 @@ class SyncAgent:
         Args:
             function: A plain function that gets the current content and changes it. If it raises, nothing changes. It
                 runs on the client's event loop and may be called again after a crash, so it should do nothing else.
-            key: Distinguishes this call from edits of the same context in parallel threads or tasks.
+            key: Identifies this edit in a replay, in place of the values that the function has captured.
 
         Raises:
             Invalid: The call is not made in a workflow of this agent, or the edit is larger than 1 MiB.
-            NotFound: The context was deleted after this run had begun to edit it.
+            NotFound: The context was deleted after this run had begun to use it.
             Undecided: The edit was interrupted, and the nodes can no longer find out whether they have it.
         """
         return self._portal.run(self._inner.edit_context(name, function, key=key))

@@ -1,4 +1,4 @@
-"""What tells the functions of two calls of `Agent.edit_context` apart, since a replay doesn't call them."""
+"""What distinguishes the functions of two calls of `Agent.edit_context`, since a replay doesn't call them."""
 
 from __future__ import annotations
 

@@ -56,7 +56,11 @@ async def wait_for(
     branch = getattr(target, "branch", "")
     if (target.name, branch) == execution.agent[1:]:
         raise Invalid("a run cannot wait for the state of its own agent. Send it a message, and use agent.receive")
-    digest = value_digest(orjson.loads(encode(to_json(differs_from if equals is ... else equals))))
+    text = encode(to_json(differs_from if equals is ... else equals))
+    try:
+        digest = value_digest(orjson.loads(text) if branch else decode(text))  # Nodes see a state as it is stored.
+    except TypeError:
+        raise Invalid('agent.wait_for compares the JSON of a context: write bytes as {"$bytes": "<base64>"}') from None
     condition = pb.ValueCondition(name=target.name, branch=branch, path=path, digest=digest, differs=equals is ...)
     identity: JSON = [target.name, branch, path, digest.hex(), condition.differs]
     timeout_s = None if timeout_s is None else milliseconds("timeout_s", timeout_s) / 1000

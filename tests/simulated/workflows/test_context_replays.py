@@ -121,11 +121,16 @@ async def test_a_run_notices_that_its_context_was_deleted(cluster, client, is_ma
 @tallystick.workflow
 async def waits_for_field(agent):
     await agent.edit_context("plan", lambda plan: plan.map("tasks").set_many({"t1/hash": b"x"}))
-    return await agent.wait_for(agent.client.context("plan"), path="/tasks/t1/hash", equals=b"x", timeout_s=0) == b"x"
+    wait = partial(agent.wait_for, path="/tasks/t1/hash", timeout_s=0)
+    with pytest.raises(tallystick.Invalid, match="write bytes as"):
+        await wait(agent.client.context("plan"), equals=b"x")
+    await wait(agent.client.context("plan"), equals={"$bytes": "eA=="})
+    return await wait(agent.client.agent("bob"), equals=b"x") == b"x"
 
 
 @simulated(contexts=True)
 async def test_a_wait_finds_bytes_under_a_key_with_a_slash(cluster, client):
+    await client.agent("bob").update({"tasks": {"t1": {"hash": b"x"}}})
     assert await client.agent("ann").run(waits_for_field)
 
 
