@@ -104,6 +104,11 @@ class LoopOptions:
     def report(self, model: str, input_tokens: int, output_tokens: int) -> None:
         """Add one model call to the usage of the current step."""
         usage(input_tokens=input_tokens, output_tokens=output_tokens)
+        if self._price is not None and not (input_tokens or output_tokens):
+            warn_once(
+                f"the model {model!r} has reported no tokens, so a budget can't count them. If it streams, turn on "
+                "the setting of its client that asks for usage, such as include_usage"
+            )
         if callable(price := self._price):
             try:
                 usage(dollars=float(price(model, input_tokens, output_tokens)))

@@ -47,6 +47,10 @@ class ChildCall:
         self._call = Call(scope.caller(), CHILD + agent[1], digest_now(), values=values, digest_now=digest_now)
         self._call.effect = digest_of([*agent, function_name(function)])
 
+    def payer(self) -> Scope:
+        """Return the scope for the child's usage, which counts like that of a step of the outermost run."""
+        return self._parent.payer or Scope(self._parent, self._call.name, self._call.caller)
+
     async def recall(self) -> tuple[str, object] | None:
         """Return the name and the result of the child's run if it has finished. Raise its error if it has failed."""
         await self._at_parent(self._parent.replay.begin(self._call))

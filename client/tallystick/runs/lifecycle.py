@@ -178,6 +178,7 @@ class Runs:
             asking = Asking(self._key, replay, self._environment.unix_ms, lambda _, *asked: self._questions.ask(*asked))
             run = Run(self._key, replay, asking, submit)
             run.given_agent, run.effect_seed = self._agent, self._writer.fence.effect_seed
+            run.payer = child.payer() if child else None
             await self._load(run, function, found)
             self._scope = scope = Scope(run)
             self._has_ended_run = False

@@ -26,6 +26,7 @@ from tallystick._util.shield import shield
 from tallystick.errors import Refused, TallystickError, Unavailable, Undecided
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.log import AgentLog
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import refused_by_older_nodes
 from tallystick.runs.scope import outside_runs
 from tallystick.runs.state_turns import MustGiveWayError, StateTurns
@@ -185,6 +186,10 @@ class Permits:
         elif answer.state == pb.PERMIT_STATE_HELD:
             permit.is_held = True
             if permit.limit.rate and self._calls.runtime.clock() - sent_s > RATE_GRANT_MS / 1000:
+                warn_once(
+                    f"a permit of limit {permit.limit.name!r} took more than a second to arrive, so its call waits for "
+                    "another one. Check for a slow store, a slow network or a blocked event loop"
+                )
                 self._give_up(permit)
 
     async def _ask(self, permit: Permit, around: Sequence[int]) -> pb.PermitResponse:
@@ -239,7 +244,7 @@ class Permits:
             await self._deliver(lambda node: node.permits.ReleasePermit, request)
 
         if asking or request.number:
-            self._in_background(permit, release)
+            self._in_background(permit.queue, release)
 
     def _send_waits(self, permit: Permit) -> None:
         async def send() -> None:
@@ -249,13 +254,13 @@ class Permits:
 
         if not permit.has_unsent_waits:
             permit.has_unsent_waits = True
-            self._in_background(permit, send)
+            self._in_background(permit.queue, send)
 
-    def _in_background(self, permit: Permit, send: Look) -> None:
+    def _in_background(self, queue: object, send: Look) -> None:
         with outside_runs():
-            task = asyncio.create_task(self._send_after(self._sending.get(permit.queue), send))
-        self._sending[permit.queue] = task
-        task.add_done_callback(lambda _: self._sending.get(permit.queue) is task and self._sending.pop(permit.queue))
+            task = asyncio.create_task(self._send_after(self._sending.get(queue), send))
+        self._sending[queue] = task
+        task.add_done_callback(lambda _: self._sending.get(queue) is task and self._sending.pop(queue))
 
     async def _send_after(self, earlier: asyncio.Task[None] | None, send: Look) -> None:
         if earlier:

@@ -40,7 +40,17 @@ from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.failures import cancels_of_task, is_own_cancel
 from tallystick.runs.former_calls import Values, find_former
-from tallystick.runs.identity import ASK, CHILD, NAMED_STEP, ONCE, call_name, call_parts, classes_in, stored_label
+from tallystick.runs.identity import (
+    ASK,
+    CHILD,
+    LIMIT,
+    NAMED_STEP,
+    ONCE,
+    call_name,
+    call_parts,
+    classes_in,
+    stored_label,
+)
 from tallystick.runs.lasting import marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
 from tallystick.runs.notes import FAILURE, KEYED, WAIT, Note, Notes
@@ -80,6 +90,7 @@ class Call:
         identified_by, identity: for an effect with that option, the digests of its parameters and of their values.
         given: for a step with `identified_by`, the digest of all its arguments that are JSON.
         once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
+        is_limited, is_mutex: it is a step with a limit, or enters a block whose limit has a single permit.
         after_seq: where the newest of the stored results ended that its task has got before it.
         count: distinguishes it from equal calls.
         key: that of its notes. Each wait for one question has its own.
@@ -110,6 +121,8 @@ class Call:
     identity: str = ""
     given: str = ""
     once_per: tuple[str, ...] | None = None
+    is_limited: bool = False
+    is_mutex: bool = False
 
     after_seq: int = 0
     count: int = 0
@@ -194,6 +207,7 @@ class Replay:
     Attributes:
         control: None for a run that is no workflow.
         permits: None until the code uses a limit.
+        has_blocks: an earlier execution has entered a block of `Agent.limit`.
         has_races: the code has called `Agent.first`.
         skips_pauses: a test has set it, so an attempt follows the last one at once.
     """
@@ -219,7 +233,7 @@ class Replay:
         self.cause: Final = Origin(run_module=module, run_classes=classes).cause
         self.control: Control | None = None
         self.permits: Permits | None = None
-        self.skips_pauses = self.has_races = False
+        self.skips_pauses = self.has_races = self.has_blocks = False
         self._agent, self._module, self._classes = agent, module, classes
         self._gate, self._rng, self.guard = gate, rng, guard
         self._completed: dict[str, int] = {}
@@ -230,7 +244,8 @@ class Replay:
         """Learn what earlier executions have stored."""
         self.stored.load(steps)
         for step in steps:
-            _, digest, count = call_parts(step.name)
+            label, digest, count = call_parts(step.name)
+            self.has_blocks |= label == LIMIT
             self.origins.add(digest, count, step.begun_seq)
             if step.is_completed:
                 self._completed[step.name] = step.ended_seq

@@ -47,6 +47,7 @@ class Run:
 
     Attributes:
         given_agent: the object that its function gets.
+        payer: in a plain child run, the scope of its call, for which its usage counts.
         effect_seed: distinguishes its steps from those with the same names in another store, or of a deleted agent.
         threads: the unfinished tasks of its pools, outside steps, each with the id of its thread; 0 before it has one.
         tasks: those that the code of an async workflow has created.
@@ -78,6 +79,7 @@ class Run:
         self._pid = os.getpid()
         self.given_agent: object = None
         self.effect_seed = ""
+        self.payer: Scope | None = None
         self._once = OnceSteps(replay, asking)
         self._counted_steps: set[tuple[Scope, str]] = set()
         self._running: dict[str, list[object]] = {}

@@ -209,6 +209,10 @@ def _outside_run(decorated: StepFunction, kwargs: dict[str, object]) -> Iterator
         from tallystick.runs.threads import check_outside_run
 
         check_outside_run(decorated.label)
+    elif decorated.retry.limit:
+        from tallystick.runs.threads import warn_if_unlimited
+
+        warn_if_unlimited(decorated.label)
     try:
         yield
     except GiveUp as given_up:

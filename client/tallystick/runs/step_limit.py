@@ -49,6 +49,7 @@ class StepLimit:
         with call.caller.scope.entered():  # The functions may use `current_run`.
             key, units = self.key_and_units(arguments)
         permits = permits_of(call.caller.scope.run)
+        call.is_limited = True
         async with permits.attempt(call, self.limit, key, units) if permits else nullcontext(), attempt:
             yield
 

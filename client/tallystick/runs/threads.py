@@ -145,6 +145,12 @@ def watching_threads() -> Iterator[None]:
         del _open_runs[run]
 
 
+def warn_if_unlimited(label: str) -> None:
+    """Warn about a limited step that is called outside any run while one is open, as on a thread that has left it."""
+    if _open_runs:
+        warn_once(f"step {label} is called outside any run, where its limit doesn't apply. {_REMEDY}")
+
+
 def check_outside_run(label: str) -> None:
     """Check the call of a step that needs a run, since it has `once_per` or `state`, and is called outside of any.
 

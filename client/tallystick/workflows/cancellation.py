@@ -198,6 +198,10 @@ class Cancellation:
             jobs[job] = not self.is_delivered or self._outermost[name] in self._reached
             job.add_done_callback(jobs.pop)
 
+    def open_job(self, name: str) -> Future[object] | None:
+        """Return unfinished work that the step with this name has given to a thread, if there is any."""
+        return next((job for job in self._jobs.get(name, {}).copy() if not job.done()), None)
+
     def _leave_jobs(self, name: str, *, is_meant: bool = False) -> None:
         if self._jobs.pop(name) and not is_meant:
             logger.warning("run %s no longer waits for a thread that step %s has started", self._stored.id, name)

@@ -29,6 +29,10 @@ from tallystick.workflows.waits import RECEIVE, SLEEP, WAIT_FOR
 
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""
+_TASKS_PER_MUTEX: Final = 16
+"""Entering a mutex looks at no more tasks than this on average, so that a large `gather` stays linear."""
+_CALLS_OVER_BUDGET: Final = 10
+"""So often may a step still report usage after the budget has run out, since the code can ignore its cancel."""
 
 EDIT_CONTEXT: Final = "agent.edit_context"
 READ_CONTEXT: Final = "agent.read_context"
@@ -37,6 +41,7 @@ _COUNTED: Final = frozenset(
     {RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read", EDIT_CONTEXT, READ_CONTEXT}
 )
 """Equal calls of these have different outcomes, and only their order says which one is whose."""
+_WITHOUT_KEY: Final = (RECEIVE, "agent.read", LIMIT)
 
 
 class WorkflowControl:
@@ -54,7 +59,8 @@ class WorkflowControl:
     ) -> None:
         self._stored, self._store, self._output, self._delays = stored, store, output, delays
         self._code, self._suspension, self._cancellation = code, suspension, cancellation
-        self._call_count = 0
+        self._call_count = self._mutex_count = 0
+        self._paid: set[str] = set()
         self._overtaken: dict[str, WeakSet[object]] = {}
 
     @property
@@ -68,8 +74,12 @@ class WorkflowControl:
         main = self._code.main
         if self._cancellation.is_delivered and main is not None and asyncio.current_task() is main:
             main.uncancel()  # Otherwise `asyncio.timeout` in the cleanup would take its own cancel for this one.
-        if call.label in _COUNTED and not call.caller.scope.inside:
+        if (call.label in _COUNTED or call.is_mutex) and not call.caller.scope.inside:
             self._check_order(call)
+        if not self._call_count and call.caller.scope.run.replay.has_blocks:
+            from tallystick.runs.permits import permits_of
+
+            permits_of(call.caller.scope.run)  # The code may no longer have the block whose permit the run holds.
         self._call_count += call.label != LIMIT
         if self._call_count > RUN_CALLS:
             raise QuotaExceeded(
@@ -110,6 +120,8 @@ class WorkflowControl:
         return self._delays.failed_attempts(call)
 
     async def attempt(self, call: Call, scope: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
+        if is_over_budget := self._output.is_over_budget:
+            self._admit_over_budget(call)
         self._output.begin_attempt(scope, int(call.found is not None))
         is_parallel = asyncio.current_task() is not self._code.main  # `Code` guards the function's own task.
         try:
@@ -120,6 +132,8 @@ class WorkflowControl:
             ):
                 result = await function()
         finally:
+            if is_over_budget and call.name in self._paid:
+                self._delays.count_late_spending(call)
             await self._suspension.check_not_held(scope)
         await self._output.flush(scope)
         await scope.run.replay.notes.write()
@@ -165,6 +179,8 @@ class WorkflowControl:
             self._cancellation.raise_in_thread(scope.inside)
         text = self._store.values.text(to_json(value))
         self._output.add(scope, kind, text)
+        if kind == workflow_pb2.OUTPUT_KIND_USAGE and self._output.is_over_budget:
+            self._paid.add(scope.inside)
 
     @contextmanager
     def in_users_code(self) -> Iterator[None]:
@@ -175,6 +191,15 @@ class WorkflowControl:
             if not (self._store.calls.closed or self._store.calls.is_source_of(error)):
                 mark_ordinary(error)
             raise
+
+    def _admit_over_budget(self, call: Call) -> None:
+        if self._delays.late_spendings(call) >= _CALLS_OVER_BUDGET:
+            raise QuotaExceeded(
+                f"step {call.label} has reported usage {_CALLS_OVER_BUDGET} times since the budget of run "
+                f"{self._stored.id!r} ran out. If your code catches the cancel, raise it again",
+                reason=Reason.RUN_QUOTA,
+                metadata={"limit": str(_CALLS_OVER_BUDGET)},
+            )
 
     async def _wait_for_attempt(self, call: Call, pause_s: float) -> None:
         self._cancellation.rests(call)
@@ -190,11 +215,15 @@ class WorkflowControl:
         """
         own: object = POOL_TASK.get() or asyncio.current_task()
         if own in self._overtaken.get(call.digest, ()):
-            remedy = "Give each a `key`" if call.label not in (RECEIVE, "agent.read") else "Call it in one of them"
+            remedy = "Give each a `key`" if call.label not in _WITHOUT_KEY else "Call it in one of them"
             raise Invalid(
                 f"two parallel tasks or threads of workflow {self._stored.workflow} call {call.label}, and a later "
                 f"execution could swap their results. {remedy}, or move it into a step with arguments"
             )
+        if call.is_mutex:
+            self._mutex_count += 1
+            if (self._mutex_count - 1) % (1 + len(call.caller.scope.run.tasks) // _TASKS_PER_MUTEX):
+                return
         others: list[object] = [each for each in list(call.caller.scope.run.threads) if each is not self._code]
         if not self._code.is_blocking and own is not self._code.main:
             others += self._code.survey().left_to_chance()

@@ -14,6 +14,7 @@ from tallystick._inspection.closures import captured
 from tallystick._model.json import JSON, check_text
 from tallystick._util.signatures import signature
 from tallystick.errors import Invalid
+from tallystick.runs.current import CURRENT
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.step_function import is_async, is_generator
 from tallystick.workflows.arguments import Arguments, Input, read_arguments
@@ -67,6 +68,11 @@ class Workflow(Generic[ResultT]):
         return f"Workflow({self.name!r})"
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if self.budget_text not in (b"", b"{}") and (scope := CURRENT.get()) and scope.run.workflow != self.name:
+            raise Invalid(
+                f"workflow {self.name!r} is called as a plain function, so its budget wouldn't apply. Start it as a "
+                "child on another agent, or call its with_options(budget={})"
+            )
         return self.function(*args, **kwargs)
 
     def with_options(self, *, budget: Mapping[str, float]) -> Self:

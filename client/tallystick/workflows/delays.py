@@ -40,13 +40,24 @@ class Delays:
         """Return the stored number of failed attempts at a step."""
         return int(note.value["failed"]) if (note := self._note(call.key)) else 0
 
+    def late_spendings(self, call: Call) -> int:
+        """Return how many calls of this step have reported usage although they began after the budget ran out."""
+        return int(note.value["paid"]) if (note := self._note(f"paid {call.label}")) else 0
+
+    def count_late_spending(self, call: Call) -> None:
+        """Count one more such call."""
+        self._replace(f"paid {call.label}", paid=self.late_spendings(call) + 1)
+
     def is_pausing(self, call: Call) -> bool:
         """Return whether a step has a stored pause that no attempt has followed."""
         return bool(self._until_unix_ms(call.key))
 
     async def store_pause(self, call: Call, failed: int, error: str, pause_s: float) -> None:
-        """Store a pause if it is long. After that, short ones are stored too, so that the count stays right."""
-        if not call.caller.scope.inside and (pause_s > STORED_PAUSE_S or self._note(call.key)):
+        """Store a pause if it is long, or if the run may then be suspended for a permit.
+
+        After that, short ones are stored too, so that the count stays right.
+        """
+        if not call.caller.scope.inside and (pause_s > STORED_PAUSE_S or call.is_limited or self._note(call.key)):
             until_unix_ms = await self._waits.now_unix_ms() + math.ceil(pause_s * 1000)
             why = f"attempt {failed} at step {call.label} has failed ({error}), and the next one is at"
             self._replace(call.key, call.to_forget, failed=failed, until_unix_ms=until_unix_ms, why=why)

@@ -101,5 +101,7 @@ def _fields(value: object) -> Mapping[str, object]:
 
 def _add(kind: workflow_pb2.OutputKind.ValueType, value: object) -> None:
     scope = CURRENT.get()
+    if kind == workflow_pb2.OUTPUT_KIND_USAGE and scope and (payer := scope.run.payer) and not payer.run.has_ended:
+        scope = payer
     if scope is not None and (execution := execution_of(scope)) is not None:
         execution.control.emit(scope, kind, value)

@@ -58,6 +58,7 @@ class Output:
         self._run = run
         self._on_lost = on_lost
         self.on_over_budget: Final = on_over_budget
+        self.is_over_budget = run.cancel == workflow_pb2.RUN_CANCEL_REQUESTED and bool(run.cancel_detail)
         self._events: deque[tuple[Sequence[workflow_pb2.OutputEvent], DeferredBegin | None]] = deque()
         """The events of one item are stored atomically."""
         self._refusals: dict[str, Refused] = {}
@@ -242,6 +243,7 @@ class OutputWriter:
                 answer = await self.store.write(lambda stub: stub.AddOutput, request)
                 lost = set(answer.refused)
                 for index in answer.over_budget:
+                    sent[index][0].is_over_budget = True
                     sent[index][0].on_over_budget()
             except TallystickError as error:
                 if isinstance(error, Refused) and count > 1:  # Send each alone, to find out whose batch it is.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Final
 
 from tallystick._model.json import check_text, to_time
@@ -39,6 +40,8 @@ class WorkflowPermits(Permits):
         self._wakeable: set[Wait] = set()
         """The waits for which the node would wake the run in time."""
         suspension.patience_at_limits = self._patience_s
+        if scope.run.replay.has_blocks:
+            suspension.after_replay = partial(self._in_background, None, self._release_unclaimed)
 
     async def find_kept(self, permit: Permit) -> None:
         if self._kept is None:
@@ -47,12 +50,36 @@ class WorkflowPermits(Permits):
                     self._kept = await self._load_kept()
         if number := self._kept.pop(permit.name, 0):
             permit.number, permit.is_held = number, True
+        if not self._kept:
+            self._suspension.after_replay = None
+
+    def release(self, permit: Permit) -> None:
+        """A cancelled step keeps its permit while a thread that it has started is still at work."""
+        if permit.is_held and permit.number and (job := self._cancellation.open_job(permit.name)):
+            job.add_done_callback(lambda _: self._release_from_thread(permit))
+        else:
+            super().release(permit)
+
+    def _release_from_thread(self, permit: Permit) -> None:
+        with suppress(RuntimeError):  # The client has been closed.
+            self._run.loop.call_soon_threadsafe(self.release, permit)
+
+    async def _release_unclaimed(self) -> None:
+        """Release the permits of blocks that the replay hasn't entered, since the code has changed."""
+        if self._cancellation.is_wanted and not self._cancellation.is_delivered:  # The cleanup is yet to be replayed.
+            return
+        async with self._loading:
+            self._kept = await self._load_kept()
+        while self._kept:
+            request = pb.ReleasePermitRequest(number=self._kept.popitem()[1])
+            await self._deliver(lambda node: node.permits.ReleasePermit, request)
 
     async def _load_kept(self) -> dict[str, int]:
         if self._kept is not None:
             return self._kept
         rows = listed(self._calls, pb.ListPermitsRequest(namespace=self.ref.namespace, agent=self.ref.agent))
-        return {each.call: each.number async for each in rows if each.state == pb.PERMIT_STATE_HELD}
+        blocks = [each async for each in rows if each.call.endswith(BLOCK)]
+        return {each.call: each.number for each in blocks if each.state == pb.PERMIT_STATE_HELD}
 
     async def _wait(self, permit: Permit, call: Call, look: Look, place: pb.PermitResponse | None, /) -> None:
         scope, alike = call.caller.scope, self._blocks if permit.outlasts_lease else self._steps

@@ -52,6 +52,11 @@ class StepOutput:
             self._steps_with_text.add(scope.inside)
             self._attempts_with_text.update(scope.chain[1:])
 
+    @property
+    def is_over_budget(self) -> bool:
+        """Whether a budget has cancelled the run."""
+        return self._output.is_over_budget
+
     def begin_attempt(self, scope: Scope, assumed: int) -> None:
         """Number the attempt at a step, after `assumed` others if none is known, and withdraw the output of those."""
         earlier = self.attempts.get(scope.inside, assumed)

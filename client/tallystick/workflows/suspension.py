@@ -71,6 +71,7 @@ class Suspension:
         waits: each with the future that interrupts it with an error.
         knows_cancel: the code has got the run's cancel, so that is no reason to wake it.
         patience_at_limits: adjusts the patience to the waits for permits. None keeps the run on its worker.
+        after_replay: is called once, when all of the code waits and has therefore made all its stored calls.
     """
 
     def __init__(
@@ -89,6 +90,7 @@ class Suspension:
         self.knows_cancel = False
         self.is_handed_back = False
         self.patience_at_limits: Callable[[float], float | None] | None = None
+        self.after_replay: Callable[[], None] | None = None
         self.suspending: asyncio.Task[None] | None = None
         self._stored, self._code, self._lease = stored, code, lease
         self._patience_s, self._store, self._on_change = patience_s, store, on_change
@@ -301,6 +303,8 @@ class Suspension:
             adjust = None if self.is_handed_back else self.patience_at_limits
             if (patience_s := adjust(self._patience_s) if adjust else self._patience_s) is not None:
                 self._idle_timer = self._loop.call_later(patience_s, self._begin_suspending)
+            elif self.after_replay:
+                self._idle_timer = self._loop.call_later(self._patience_s, self._begin_suspending)
         self._offer_place()
 
     def _offer_place(self) -> None:
@@ -311,6 +315,10 @@ class Suspension:
         is_at_work = self._code.may_continue()
         if is_at_work and not self.is_handed_back:
             self._stay_awake()
+            return
+        if (after_replay := self.after_replay) and not self.is_handed_back:
+            self.after_replay = None
+            after_replay()
             return
         if self.patience_at_limits and self.patience_at_limits(0) is None:
             is_at_work = True  # It is handed back, and has to wait for its permits on another worker.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 
 import pytest
@@ -70,3 +71,32 @@ def twice(agent):
 @pytest.mark.parametrize("function", [twice, twice.function], ids=["workflow", "plain"])
 def test_the_test_kit_waits_for_no_rate(function):
     assert tallystick.testing.run(function) == [1, 2]
+
+
+_has_begun, _was_cancelled, _may_end = threading.Event(), threading.Event(), threading.Event()
+
+
+@tallystick.step(limit=MUTEX)
+async def on_a_thread():
+    await asyncio.to_thread(lambda: _has_begun.set() or _may_end.wait(WITHIN_S))
+
+
+@tallystick.workflow
+async def leaving_a_thread(agent):
+    try:
+        await on_a_thread()
+    finally:
+        _was_cancelled.set()
+
+
+async def test_a_cancelled_step_keeps_its_permit_until_its_thread_has_ended(tmp_path):
+    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client, client.worker(leaving_a_thread):
+        first = await client.agent("a").start(leaving_a_thread)
+        assert await asyncio.to_thread(_has_begun.wait, WITHIN_S)
+        await first.cancel()
+        assert await asyncio.to_thread(_was_cancelled.wait, WITHIN_S)
+        second = await client.agent("b").start(leaving_a_thread)
+        holders = [each.agent async for each in client.permits() if each.is_held]
+        _may_end.set()
+        await second.result(timeout_s=WITHIN_S)
+    assert holders == ["a"]

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import suppress
 
 import grpc
 import pytest
 
 import tallystick
 import tallystick.testing
+from tallystick.integrations._loops import LoopOptions
 from tallystick_node.api.workflows import WorkflowServicer
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
@@ -171,3 +173,81 @@ async def test_the_new_options_are_refused_until_all_nodes_know_them(cluster, cl
             await call()
     await agent.start("other", id="plain")
     assert [each.id async for each in client.runs()] == ["plain"]
+
+
+@simulated()
+async def test_deleting_the_agent_that_has_the_budget_cancels_the_team(cluster, client):
+    await client.agent("lead").run(delegator)
+    await client.agent("lead").delete()
+    assert [each.status async for each in client.runs()] == ["cancelled"] * 3
+
+
+@tallystick.workflow(budget={"dollars": 2})
+async def ignoring_the_cancel(agent):
+    try:
+        for number in range(20):
+            with suppress(asyncio.CancelledError):
+                await paid_call(1)
+                await agent.sleep(3 if number == 6 else 0)
+    finally:
+        await note("cleanup")
+
+
+@simulated()
+async def test_code_that_ignores_its_cancel_cannot_keep_spending(cluster, client):
+    with pytest.raises(tallystick.QuotaExceeded, match="since the budget"):
+        await client.agent("a").run(ignoring_the_cancel)
+    assert happened == ["paid"] * 12 + ["cleanup"]
+
+
+@tallystick.workflow
+async def always_succeeded(agent):
+    try:
+        await paid_call(1)
+    finally:
+        await agent.start(always_succeeded)
+
+
+@simulated()
+async def test_a_successor_that_a_cleanup_starts_cannot_keep_spending(cluster, client):
+    async with client.worker(always_succeeded):
+        await client.agent("a").start(always_succeeded.with_options(budget={"dollars": 2}))
+        await cluster.sleep(3)
+    assert happened == ["paid"] * 4
+
+
+@tallystick.workflow(budget={"dollars": 2})
+async def paying_for_plain_child(agent):
+    await agent.client.agent("child").run(spender.function, calls=9)
+
+
+@simulated()
+async def test_a_plain_child_run_counts_against_the_budget(cluster, client):
+    with pytest.raises(tallystick.RunCancelled, match="budget of 2"):
+        await client.agent("a").run(paying_for_plain_child)
+    assert happened.count("paid") <= 3
+
+
+@tallystick.workflow
+async def calling_directly(agent):
+    await spender.with_options(budget={})(agent, calls=1)
+    await spender(agent)
+
+
+@simulated()
+async def test_a_direct_call_that_would_lose_its_budget_is_refused(cluster, client):
+    with pytest.raises(tallystick.Invalid, match="plain function"):
+        await client.agent("a").run(calling_directly)
+    assert happened == ["paid"]
+
+
+def test_a_priced_model_without_tokens_gets_a_warning(caplog):
+    LoopOptions(None, None, {"input_tokens": 1, "output_tokens": 1}).report("uncounted", 0, 0)
+    assert "'uncounted' has reported no tokens" in caplog.text
+
+
+@simulated()
+async def test_a_start_with_the_id_of_a_replaced_run_gets_a_warning(cluster, client, caplog):
+    for day in ("monday", "tuesday", "monday"):
+        await client.agent("a").start(spender, id=day, at=60, if_busy="replace")
+    assert caplog.text.count("a start with its id does nothing") == 1

@@ -11,6 +11,7 @@ import pytest
 import tallystick
 from tallystick import Conflict, Invalid, Limit, QuotaExceeded, Reason
 from tallystick.integrations._loops import LoopOptions, open_loop
+from tallystick.runs.pitfalls import warn_once
 from tallystick.v1 import common_pb2, permit_pb2
 from tallystick.workflows import control
 from tallystick_node.core import limits
@@ -482,3 +483,72 @@ async def test_1000_runs_of_one_customer_do_not_delay_another(cluster, client):
     async with client.worker(of_tenant):
         await has_happened("small begins")
     assert happened[: happened.index("small begins")].count("big ends") < 30
+
+
+@tallystick.step(limit=TOKENS, limit_units=300, attempts=3)
+async def always_refused():
+    happened.append("tried")
+    raise OSError
+
+
+@tallystick.workflow
+async def insisting(agent):
+    with suppress(OSError):
+        await always_refused()
+
+
+@simulated()
+async def test_failed_attempts_still_count_after_a_wait_for_a_permit(cluster, client):
+    async with client.worker(insisting):
+        await (await client.agent("a").start(insisting)).result(timeout_s=20)
+    assert happened == ["tried"] * 3
+
+
+@tallystick.workflow(name="holding")
+async def holding_no_longer(agent):
+    await asyncio.gather(*map(alone, range(await agent.receive())))
+    await agent.receive()
+
+
+@simulated()
+async def test_a_block_that_a_deploy_has_removed_gives_its_permit_back(cluster, client):
+    for steps in range(3):
+        agent = client.agent(f"a{steps}")
+        async with client.worker(holding):
+            await has_status(await agent.start(holding), "waiting")
+        async with client.worker(holding_no_longer):
+            await agent.send(steps)
+            await cluster.sleep(8)
+        assert await permits(client) == []
+    assert happened == ["a0", "a1", 0, "a2", 0, 1]
+
+
+@tallystick.workflow
+async def entering_by_chance(agent):
+    async def enter(delay_s):
+        await asyncio.sleep(delay_s)
+        async with agent.limit(ONE):
+            await note(delay_s)
+
+    await asyncio.gather(enter(0.1), enter(0.2))
+
+
+@simulated()
+async def test_tasks_that_could_swap_a_mutex_in_a_replay_are_refused(cluster, client):
+    with pytest.raises(Invalid, match="two parallel tasks"):
+        await client.agent("a").run(entering_by_chance)
+
+
+@simulated()
+async def test_a_late_grant_and_a_step_outside_the_run_get_warnings(cluster, client, caplog):
+    warn_once.cache_clear()
+    async with client.worker(requesting):
+        run = await client.agent("a").start(requesting, replay_s=1)
+        await has_status(run, "running")
+        cluster.delay("a", "clients", 1.2, 1.1)
+        await cluster.sleep(6)
+        await alone("outside", 0)
+        cluster.heal()
+        await run.result()
+    assert "more than a second to arrive" in caplog.text
+    assert "its limit doesn't apply" in caplog.text

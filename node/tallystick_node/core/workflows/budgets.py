@@ -25,6 +25,7 @@ from tallystick_node.core.workflows.records import (
 
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Event, Tables
+    from tallystick_node.core.types import Target
 
 _ALMOST: Final = 1 - 1e-12
 """A hundred times 0.1 must reach 10, though the sum of these floats is a little less."""
@@ -64,6 +65,26 @@ def enforce(tables: Tables, run: RunRecord, budget: Budget, now: int) -> list[Ev
         return []
     tables.workflows.save_budget(budget._replace(spent=spent[0], upto=tables.workflows.last_number))
     return cancel_runs(tables, [run], Cancel.BUDGET, now, is_forced=False, reach=Reach.ALL)
+
+
+def stop_late_run(tables: Tables, spender: RunRecord, owner: RunRecord, budget: Budget, now: int) -> list[Event]:
+    """End a run that a cleanup has started, once the budget is spent twice. Its own cleanup might start the next."""
+    if spender.number <= budget.upto or orjson.loads(owner.usage)[budget.spent] < 2 * budget.amounts[budget.spent]:
+        return []
+    return cancel_runs(tables, [spender], Cancel.BUDGET, now, is_forced=True, reach=Reach.ALL)
+
+
+def dependents(rows: WorkflowTables, target: Target) -> list[int]:
+    """Return the nearest runs of other agents that would lose a budget if this agent were deleted."""
+    left, found = list(rows.budgeted_runs(target)), list[int]()
+    seen = set(left)
+    while left:
+        span = left.pop(), 0, rows.last_number, rows.last_number
+        for number in sorted({*rows.unended_children(*span), *rows.linked_descendants(*span)} - seen):
+            seen.add(number)
+            run = rows.run_numbered(number)
+            (left if run is None or run.target == target else found).append(number)
+    return found
 
 
 def why_stopped(rows: WorkflowTables, run: RunRecord) -> str:

@@ -106,4 +106,9 @@ def _add_usage(tables: Tables, first: RunRecord, used: list[bytes], now: int) ->
         rows.save_run(added := run._replace(usage=summed(run.usage, figures, budget.amounts if budget else ())))
         if budget:
             limited.append((added, budget))
-    return [event for run, budget in limited for event in budgets.enforce(tables, run, budget, now)]
+    events: list[Event] = []
+    for run, budget in limited:
+        if budget.spent and figures.get(budget.spent):
+            events += budgets.stop_late_run(tables, first, run, budget, now)
+        events += budgets.enforce(tables, run, budget, now)
+    return events

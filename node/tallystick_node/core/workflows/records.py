@@ -477,6 +477,9 @@ class WorkflowTables(Protocol):
 
     def budget(self, number: int) -> Budget | None: ...
 
+    def budgeted_runs(self, target: Target) -> Sequence[int]:
+        """Return the runs of an agent whose budget can run out before those of their ancestors."""
+
     def save_budget(self, budget: Budget) -> None: ...
 
     def remove_budget(self, number: int) -> None: ...

@@ -583,8 +583,10 @@ def follow(tables: Tables, applied: Applied, now: int) -> Applied:
     So a run is woken in the entry that answers its question or ends its lease, also if an older client wrote that.
     """
     rows, events = tables.workflows, list(applied.events)
+    without_budget: list[int] = []
     for event in applied.events:
         if isinstance(event, DeletedEvent):  # First, since the end of its lease must not recover a deleted run.
+            without_budget += budgets.dependents(rows, event.target)
             lineage.hand_back_usage(rows, rows.marked(event.target, Mark.COUNTS_FOR))
             for number in rows.remove_agent(event.target):
                 wake_waiters(tables, event.target.namespace, number, now)
@@ -593,6 +595,9 @@ def follow(tables: Tables, applied: Applied, now: int) -> Applied:
             events += _follow_lease(tables, event, now)
         elif isinstance(event, (MutationEvent, DeletedEvent)) and event.target.agent.startswith(QUESTIONS):
             wake(tables, event.target.namespace, Wait(WaitKind.QUESTION, event.target.agent), now)
+    if without_budget:
+        team = list(filter(None, map(rows.run_numbered, without_budget)))
+        events += cancel_runs(tables, team, Cancel.BUDGET, now, is_forced=False, reach=Reach.ALL)
     step = applied.outcome
     if events and isinstance(step, StepResult) and step.end is not None and step.record.status.is_completed:
         note_progress(tables, step.end.target)

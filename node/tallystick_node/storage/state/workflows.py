@@ -663,6 +663,10 @@ class SqlWorkflowTables:
         rows = self._select("budgets", "WHERE number = ?", number) if self.may_have_budgets else ()
         return next(map(Budget._make, rows), None)
 
+    def budgeted_runs(self, target: Target) -> Sequence[int]:
+        query = f"SELECT number FROM runs WHERE {_AGENT} AND {_HAS_BUDGET} ORDER BY number"
+        return [row[0] for row in self._sql.rows(query, target[:2])] if self.may_have_budgets else ()
+
     def save_budget(self, budget: Budget) -> None:
         self.index_by_workflow()
         self._put("budgets", [int(each) if isinstance(each, int) else each for each in budget])
