@@ -236,8 +236,8 @@ class WorkflowStore:
             started, known.replayed = known, True
         _warn_of_later_writes(started)
         if started.replayed and request.if_busy == workflow_pb2.IF_BUSY_REPLACE and started.run.cancel:
-            text = "run %s of agent %s was cancelled or replaced, so a start with its id does nothing. Use another id"
-            logger.warning(text, started.run.id, started.run.agent)
+            hint = "run %s of agent %s was cancelled or replaced, so a start with its id does nothing. Use another id"
+            logger.warning(hint, started.run.id, started.run.agent)
         elif started.replayed and request.at_unix_ms and _has_other_time(started, request.at_unix_ms):
             logger.warning(
                 "agent %s already has run %s, so the new time in `at` is not used. To move a run, cancel it and start "

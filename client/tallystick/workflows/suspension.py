@@ -303,22 +303,29 @@ class Suspension:
             adjust = None if self.is_handed_back else self.patience_at_limits
             if (patience_s := adjust(self._patience_s) if adjust else self._patience_s) is not None:
                 self._idle_timer = self._loop.call_later(patience_s, self._begin_suspending)
-            elif self.after_replay:
-                self._idle_timer = self._loop.call_later(self._patience_s, self._begin_suspending)
+        # A run that keeps its worker may be waiting behind a block of its own former code.
+        if self.after_replay and self._behind_blocks and not (self._idle_timer or self.is_handed_back):
+            self._idle_timer = self._loop.call_later(self._patience_s, self._end_replay)
         self._offer_place()
 
     def _offer_place(self) -> None:
         if not self.needs_worker:
             self._on_change()
 
+    def _end_replay(self) -> None:
+        if (after_replay := self.after_replay) and not (self.is_handed_back or self._code.may_continue()):
+            self.after_replay = None
+            after_replay()
+        else:
+            self._changed()
+
     def _begin_suspending(self) -> None:
         is_at_work = self._code.may_continue()
         if is_at_work and not self.is_handed_back:
             self._stay_awake()
             return
-        if (after_replay := self.after_replay) and not self.is_handed_back:
-            self.after_replay = None
-            after_replay()
+        if self.after_replay and not self.is_handed_back:
+            self._end_replay()
             return
         if self.patience_at_limits and self.patience_at_limits(0) is None:
             is_at_work = True  # It is handed back, and has to wait for its permits on another worker.

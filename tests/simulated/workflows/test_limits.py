@@ -504,15 +504,21 @@ async def test_failed_attempts_still_count_after_a_wait_for_a_permit(cluster, cl
     assert happened == ["tried"] * 3
 
 
+@tallystick.step
+async def around_alone():
+    await alone("inner")
+
+
 @tallystick.workflow(name="holding")
 async def holding_no_longer(agent):
-    await asyncio.gather(*map(alone, range(await agent.receive())))
+    steps = await agent.receive()
+    await (around_alone() if steps == 3 else asyncio.gather(*map(alone, range(steps))))
     await agent.receive()
 
 
 @simulated()
 async def test_a_block_that_a_deploy_has_removed_gives_its_permit_back(cluster, client):
-    for steps in range(3):
+    for steps in range(4):
         agent = client.agent(f"a{steps}")
         async with client.worker(holding):
             await has_status(await agent.start(holding), "waiting")
@@ -520,7 +526,7 @@ async def test_a_block_that_a_deploy_has_removed_gives_its_permit_back(cluster, 
             await agent.send(steps)
             await cluster.sleep(8)
         assert await permits(client) == []
-    assert happened == ["a0", "a1", 0, "a2", 0, 1]
+    assert happened == ["a0", "a1", 0, "a2", 0, 1, "a3", "inner"]
 
 
 @tallystick.workflow
