@@ -224,3 +224,15 @@ def investigate_blocking(agent):
 def test_the_blocking_client_edits_and_reads(tmp_path):
     with tallystick.sync.connect(tmp_path / "agents") as client:
         assert client.agent("ann").run(investigate_blocking) == [1, ONE]
+
+
+@simulated(contexts=True)
+async def test_an_edit_whose_repetition_is_refused_is_not_made_again(cluster, client, monkeypatch):
+    async def refusing(*_):
+        raise tallystick.Denied("the worker may not write")
+
+    async with killed_in_edit(cluster, client, investigate, was_sent=True) as run:
+        monkeypatch.setattr(Calls, "change", refusing)
+    with pytest.raises(tallystick.Undecided, match="may have been stored"):
+        await run.result()
+    assert happened == ["called"]

@@ -8,7 +8,7 @@ import pytest
 
 import tallystick
 from tallystick import Conflict, Invalid, NotFound, StaleOwner
-from tallystick.workflows.claim_table import claims_agent
+from tallystick.workflows.claim_table import ClaimTable, claims_agent
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, simulated
 
 pytestmark = pytest.mark.slow
@@ -201,3 +201,23 @@ async def test_the_next_worker_takes_back_the_claim_of_a_step(cluster, client):
     async with client.worker(workflow):
         assert await client.agent("bob").run(workflow, "hang") == ["taken", "taken"]
         assert await run.result() == ["mine", "taken"]
+
+
+@simulated(contexts=True)
+async def test_a_run_that_is_killed_while_it_claims_gets_its_task(cluster, client, monkeypatch):
+    async def hanging(*args):
+        await change(*args)
+        happened.append("claimed")
+        await asyncio.Event().wait()
+
+    change = ClaimTable.change
+    await client.create_context("plan")
+    monkeypatch.setattr(ClaimTable, "change", hanging)
+    async with killed_afterwards(cluster, until_the_end):
+        run = await client.agent("ann").start(until_the_end)
+        await has_happened("claimed")
+    monkeypatch.setattr(ClaimTable, "change", change)
+    await client.agent("ann").send("go on")
+    async with client.worker(until_the_end):
+        await run.result()
+    assert happened == ["claimed", 1]
