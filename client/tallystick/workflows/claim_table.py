@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, NoReturn, Protocol, TypeAlias
 from tallystick import ops
 from tallystick._model.json import JSON, JSONLike, pointer
 from tallystick._model.log import Appended, Consistency, Operation, Snapshot
+from tallystick._model.pickled import reads_older_pickles
 from tallystick._rpc.call_limits import RUNS_READ
 from tallystick._rpc.older_nodes import needs_upgrade
 from tallystick.errors import Conflict, Invalid, NotFound, Overloaded, Reason, Unavailable
@@ -67,6 +68,7 @@ class ClaimingRun(NamedTuple):
     retries: int
 
 
+@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class ClaimInfo:
     """A claim as stored in the log.
