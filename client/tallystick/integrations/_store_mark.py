@@ -1,4 +1,4 @@
-"""Marks the prefix that an integration uses, so that the nodes never delete its agents as idle.
+"""Keep the agents of an integration from being deleted as idle, with a mark on their prefix.
 
 The mark is an ended lease, because that needs only the rights for the prefix, and appears in no listing of agents.
 """

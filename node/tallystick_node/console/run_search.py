@@ -20,7 +20,7 @@ from tallystick_node.console.workflows import Listing, error_text, prefix_and_ag
 
 _UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 _WORD: Final = re.compile(r"((?:code|status|status_code|error|HTTP)\W{1,3}[45]\d\d\b|^ [45]\d\d\b)|[\w-]+", re.I)
-"""A word, or in the first group an HTTP status, which separates different causes."""
+"""Matches the parts of a message. The first group is an HTTP status, which separates different causes."""
 _READY: Final = "ready"
 STATUSES: Final = (*map(str, RunStatus), "held", _READY)
 

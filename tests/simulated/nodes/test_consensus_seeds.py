@@ -34,8 +34,7 @@ def test_seeds_keep_every_promise(nodes: int, seeds: range) -> None:
 @pytest.mark.parametrize(
     "seeds",
     [
-        range(100, 102),
-        pytest.param(range(102, 106), marks=pytest.mark.long),
+        range(100, 106),
         *(pytest.param(range(first, first + 10), marks=pytest.mark.long) for first in range(110, 160, 10)),
     ],
 )

@@ -6,7 +6,7 @@ from tallystick.agents.workflow_agent import WorkflowAgent
 RECORD_THEMSELVES = {
     *("claim", "wait_for"),
     *("edit_context", "read_context"),
-    "results",
+    *("limit", "results"),
     *("ask", "first", "now", "random_id", "receive", "run", "schedule", "send", "sleep", "start", "unschedule"),
 }
 CALL_WRAPPED_METHODS = {"get_state", "history", "rehydrate", "rehydrate_as"}

@@ -121,6 +121,7 @@ def returned(function: Callable[..., object]) -> object:
     """The type that it returns. (`get_type_hints` would read the parameters too, some of which are recursive.)"""
     late = {"Context": tallystick.Context, "StoredContext": tallystick.contexts.StoredContext}
     late |= {"Client": tallystick.Client, "SyncContext": sync.SyncContext, "SyncStoredContext": sync.SyncStoredContext}
+    late |= {"SyncClient": sync.SyncClient}
     alone = SimpleNamespace(__annotations__={"return": function.__annotations__["return"]})
     return get_type_hints(alone, {**vars(inspect.getmodule(function)), **late})["return"]
 
