@@ -468,7 +468,8 @@ class Context:
         except TimeoutError:
             if not is_held:
                 raise Unavailable(
-                    f"could not open the context {self.name!r} within {limit_s} s"
+                    f"could not open the context {self.name!r} within {limit_s} s",
+                    advice="Check the store with `tallystick status`. If it is only busy, pass a longer `timeout_s`.",
                 ) from self._link.status.failure
 
     async def _synchronize(self) -> None:
