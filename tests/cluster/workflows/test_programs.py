@@ -430,7 +430,7 @@ def test_the_blocking_client_refuses_a_race_of_threads(client):
     def race(agent):
         agent.first(a=lambda: 1)
 
-    with pytest.raises(tallystick.Invalid, match="takes the waits"):
+    with pytest.raises(tallystick.Invalid, match="takes ask, receive, sleep"):
         client.agent("racer").run(race)
 
 
