@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
+import linecache
 from contextlib import suppress
+from functools import lru_cache
 
 
 def captured(function: object) -> dict[str, object]:
@@ -19,6 +22,24 @@ def captured(function: object) -> dict[str, object]:
 def file_of(function: object) -> str:
     """Return the file in which a function or method is written, or "" for another object."""
     return function.__code__.co_filename if hasattr(function, "__code__") else ""
+
+
+def lambda_text(function: object) -> str:
+    """Return the source of a lambda without its layout, or "" for another object or if the source is missing."""
+    if not inspect.isfunction(function) or function.__name__ != "<lambda>":
+        return ""
+    source = "".join(linecache.getlines(file_of(function), function.__globals__))
+    return _lambdas_by_line(source).get(function.__code__.co_firstlineno, "")
+
+
+@lru_cache(maxsize=32)
+def _lambdas_by_line(source: str) -> dict[int, str]:
+    found: dict[int, str] = {}
+    with suppress(SyntaxError, ValueError):
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.Lambda):  # Versions of Python choose different quotes.
+                found[node.lineno] = found.get(node.lineno, "") + ast.unparse(node).replace('"', "'")
+    return found
 
 
 def has_other_closure(one: object, other: object, depth: int = 3) -> bool:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import inspect
 from contextlib import suppress
 from functools import partial
-from tokenize import TokenError
 from types import SimpleNamespace
 
-from tallystick._inspection.closures import captured
+from tallystick._inspection.closures import captured, lambda_text
 from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -26,19 +25,17 @@ def plain_inputs(function: object) -> dict[str, str]:
     return plain_fields(SimpleNamespace(**_inputs(function)))
 
 
-def fingerprint(function: object) -> str:
-    """Return a digest that also covers objects and the text of a lambda.
+def fingerprint(function: object) -> dict[str, str]:
+    """Return digests of all `values` of a function, including objects, and of its text if it is a `lambda`.
 
-    It serves only for a warning, since a new field or an edited file changes it although the edit is the same.
+    They don't identify an edit, since a new field or a renamed variable would then make the same edit again.
     """
     parts: list[JSON] = []
     for value in _inputs(function).values():
         with suppress(Invalid, TypeError, ValueError, RuntimeError):
             parts.append(digest_of(to_json(value)))
-    if inspect.isfunction(inner := _unbound(function)) and inner.__name__ == "<lambda>":
-        with suppress(OSError, SyntaxError, TokenError):
-            parts.append("".join(inspect.getsource(inner).split()))
-    return digest_of(parts)
+    text = lambda_text(_unbound(function))
+    return {"values": digest_of(parts), "lambda": text and digest_of(text)}
 
 
 def _unbound(function: object) -> object:

@@ -78,7 +78,7 @@ class RunEdits:
         if not callable(function):
             raise Invalid("agent.edit_context needs a function that gets the context", metadata={"field": "function"})
         scope, replay = cast("Scope", CURRENT.get()), execution.run.replay
-        own = fingerprint(function) if key == "" else ""
+        own = fingerprint(function) if key == "" else {}
 
         def watched(draft: Draft) -> object:
             before = plain_inputs(function)
@@ -105,16 +105,22 @@ class RunEdits:
         if scope.inside:
             _check_one_task(scope, digest_of(identity))
         made = cast("dict[str, JSON]", await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name))
-        if own and made["function"] != own:
+        if own.get("lambda") and made.get("lambda") and made["lambda"] != own["lambda"]:
+            raise Invalid(
+                f"workflow {execution.run.workflow} edits context {name!r} with a lambda, but the run has stored the "
+                "edit of a different lambda in its place. Give a new edit a `key`, or restore the text of a lambda "
+                "that you have rewritten. Then retry the run"
+            )
+        if own and made.get("values") != own["values"]:
             warn_once(
                 f"workflow {execution.run.workflow} skips an edit of context {name!r}, because it takes it for a "
-                "stored edit that had other code or values. If these are different edits, one is lost and another may "
+                "stored edit that had other values. If these are different edits, one is lost and another may "
                 "be made twice. Give each edit a `key`"
             )
         return made["result"]
 
     async def _edit_once(
-        self, execution: Execution, key: str, name: str, function: Callable[[Draft], object], own: str
+        self, execution: Execution, key: str, name: str, function: Callable[[Draft], object], own: dict[str, str]
     ) -> JSON:
         """Return the result and the fingerprint of the function that has made the edit. `own` is that of this one."""
         notes = execution.run.replay.notes
@@ -129,7 +135,7 @@ class RunEdits:
             except Exception:
                 self._writers.keep(name, unused)
                 raise
-            result: JSON = {"result": returned, "function": own}
+            result: JSON = {"result": returned, **own}
             refusal = None
             if update:
                 request = context_pb2.EditForRunRequest(

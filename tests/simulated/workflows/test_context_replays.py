@@ -67,19 +67,42 @@ async def edits_carelessly(agent):
     if not happened:
         await agent.edit_context("plan", lambda plan: add_item("failed", plan))
         raise ConnectionError
-    await agent.edit_context("plan", lambda plan: add_item("done", plan))
+    await agent.edit_context("plan", lambda plan: add_item("done", plan), key=happened[-1])
     seen = []
     await agent.edit_context("plan", lambda plan: seen.extend(plan.list("items")))
 
 
 @simulated(contexts=True)
-async def test_another_lambda_and_a_changed_variable_get_warnings(cluster, client, caplog):
+async def test_another_lambda_needs_a_key_and_a_changed_variable_gets_a_warning(cluster, client, caplog):
     with pytest.raises(ConnectionError):
         await client.agent("ann").run(edits_carelessly)
-    happened.append("mended")
+    happened.append("")
+    with pytest.raises(tallystick.Invalid, match="a different lambda"):
+        await client.agent("ann").run(edits_carelessly)
+    happened.append("done")
     await client.agent("ann").run(edits_carelessly)
-    assert "skips an edit" in caplog.text
+    assert await client.stored_context("plan").to_json() == {"items": ["failed", "done"]}
     assert "changed seen" in caplog.text
+
+
+@tallystick.workflow
+async def edits_with_new_layout(agent):
+    happened.append("began")
+    if len(happened) == 1:
+        await agent.edit_context("plan", lambda plan: add_item("once", plan))
+    else:
+        await agent.edit_context(
+            "plan",
+            lambda plan: add_item("once", plan),  # A comment changes nothing.
+        )
+    await agent.sleep(5)
+    return (await agent.read_context("plan"))["items"]
+
+
+@simulated(contexts=True)
+async def test_a_lambda_may_move_and_change_its_layout(cluster, client):
+    assert await client.agent("ann").run(edits_with_new_layout) == ["once"]
+    assert len(happened) == 2
 
 
 USES = {
