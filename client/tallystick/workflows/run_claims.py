@@ -20,6 +20,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text, pointer
 from tallystick._model.log import Consistency, Operation
 from tallystick.errors import Invalid, StaleOwner
+from tallystick.runs.contestants import contestants_in
 from tallystick.runs.notes import CLAIM, Note
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
@@ -90,6 +91,8 @@ async def claim(execution: Execution, context: str, board: str, task: str) -> Ru
     scope, store = cast("Scope", CURRENT.get()), execution.store
     if scope.inside:
         raise Invalid("call agent.claim in the workflow itself. For a claim that ends with a step, use board.claim")
+    if contestants_in(scope):
+        raise Invalid("call agent.claim before or after agent.first, since a loser of the race could keep the task")
     run = ClaimingRun(execution.agent[1], execution.id, execution.number, execution.retries)
     wanted = ClaimInfo(task, store.actor, "", 0, _DISTANT_UNIX_MS, run)
 

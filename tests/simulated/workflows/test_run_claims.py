@@ -221,3 +221,15 @@ async def test_a_run_that_is_killed_while_it_claims_gets_its_task(cluster, clien
     async with client.worker(until_the_end):
         await run.result()
     assert happened == ["claimed", 1]
+
+
+@tallystick.workflow
+async def races_a_claim(agent):
+    await agent.first(task=agent.claim("plan", "tasks", "t1"), timer=agent.sleep(5))
+
+
+@simulated(contexts=True)
+async def test_a_claim_takes_no_part_in_a_race(cluster, client):
+    await client.create_context("plan")
+    with pytest.raises(Invalid, match="a loser of the race"):
+        await client.agent("ann").run(races_a_claim)
