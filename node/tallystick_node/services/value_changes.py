@@ -33,6 +33,8 @@ _LEADERSHIP_S: Final = 0.5
 _TIMEOUT_S: Final = 5.0
 _SOURCES_AT_ONCE: Final = 50
 _SPARE_SOURCES: Final = 1000
+_EMPTY: Final = frozenset(value_digest(load_json(text)).hex() for text in (b"0", b'""', b"[]", b"{}"))
+"""The digests of what the views of a context show before their first edit."""
 
 
 class ContextValues(Protocol):
@@ -59,6 +61,9 @@ class Content:
 
     def meets(self, condition: Condition) -> bool:
         """Return whether the value is the awaited one."""
+        is_root = not condition.branch and condition.path.count("/") <= 1
+        if is_root and condition.digest in _EMPTY and self.value_at(condition.path) is None:
+            return False
         if condition.path not in self._digests:
             self._digests[condition.path] = value_digest(self.value_at(condition.path)).hex()
         return (self._digests[condition.path] == condition.digest) != condition.differs

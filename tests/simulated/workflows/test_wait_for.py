@@ -171,3 +171,18 @@ async def test_a_run_sleeps_until_all_nodes_are_upgraded(cluster, client, monkey
         await put(client, "agent", 1)
         assert (await run.result(), (await run.info()).recoveries) == (1, 0)
     assert "wait until then" in caplog.text
+
+
+@simulated(contexts=True)
+async def test_a_root_without_edits_does_not_differ_from_an_empty_one(cluster, client):
+    async with client.worker(waits_for_value):
+        runs = [
+            await client.agent(root).start(waits_for_value, "context", {"path": f"/{root}", "differs_from": empty})
+            for root, empty in {"done": 0, "found": []}.items()
+        ]
+        await asyncio.sleep(5)
+        async with client.context("plan") as plan:
+            await asyncio.sleep(5)
+            plan.counter("done").add(1)
+            plan.list("found").append("disk")
+        assert [await run.result() for run in runs] == [1, ["disk"]]
