@@ -28,7 +28,7 @@ from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Unde
 from tallystick.runs.notes import EDIT, Note, Notes
 from tallystick.runs.pitfalls import differing, warn_once
 from tallystick.runs.replay import Call
-from tallystick.runs.retry import mark_ordinary, refused_by_older_nodes
+from tallystick.runs.retry import is_ordinary, mark_ordinary, refused_by_older_nodes
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import context_pb2
@@ -55,6 +55,7 @@ class RunEdits:
         self._calls, self._contexts, self._namespace = calls, contexts, namespace
         self._writers = WriterIdClient(calls, namespace=namespace, actor=calls.actor)
         self._replicas: dict[str, RunReplica] = {}
+        self._unconfirmed: WeakKeyDictionary[Notes, dict[Note, None]] = WeakKeyDictionary()
 
     async def read(self, execution: Execution, name: str, key: str) -> dict[str, JSON]:
         """Return the content of a context. See `Agent.read_context`."""
@@ -62,6 +63,7 @@ class RunEdits:
 
         async def make(call: Call) -> JSON:
             async with self._turn(name):
+                await self._settle(execution, name)
                 replica = self._take_replica(name)
                 await replica.refresh(_PATIENCE_S)
                 await record_use(execution, name, replica.info.guid)
@@ -124,7 +126,8 @@ class RunEdits:
     ) -> JSON:
         """Return the result and the fingerprint of the function that has made the edit. `own` is that of this one."""
         notes = execution.run.replay.notes
-        if (note := notes.get(EDIT, key)) is not None and await self._send(notes, note, may_repeat=True) is None:
+        await self._settle(execution, name, but=(note := notes.get(EDIT, key)))
+        if note is not None and await self._send(notes, note, may_repeat=True) is None:
             return cast("JSON", note.value["result"])
         for _ in range(_ATTEMPTS):
             replica = await self._replica_to_edit(execution, name)
@@ -150,6 +153,21 @@ class RunEdits:
                 return result
         raise cast("Refused", refusal)
 
+    async def _settle(self, execution: Execution, name: str, but: Note | None = None) -> None:
+        """Send the updates of interrupted calls. They may be on their way, and must not arrive after a later call."""
+        notes, calls = execution.run.replay.notes, execution.run.replay.stored.by_name
+        if notes not in self._unconfirmed:
+            finished = {each.id for each in calls.values() if each.step and each.step.is_completed}
+            self._unconfirmed[notes] = {note: None for note in notes.of_kind(EDIT) if note.key not in finished}
+        for note in list(self._unconfirmed[notes]):
+            if note.value["context"] == name and note is not but and notes.get(EDIT, note.key) is note:
+                try:
+                    await self._send(notes, note, may_repeat=True)
+                except (NotFound, Undecided) as error:  # Only an outage concerns the later call.
+                    if isinstance(error, Undecided) and not is_ordinary(error):
+                        raise
+                self._unconfirmed[notes].pop(note, None)
+
     async def _replica_to_edit(self, execution: Execution, name: str) -> RunReplica:
         """Return a fresh replica. A missing context is created, unless this run has used it, so it was deleted."""
         replica = self._take_replica(name)
@@ -171,6 +189,7 @@ class RunEdits:
             NotFound: the context was deleted.
             Undecided: the update was refused, but an earlier attempt may have stored it.
         """
+        self._unconfirmed[notes][note] = None
         try:
             await notes.write()
         except Refused:  # The result can't be stored, and every later call would try that again.
@@ -192,10 +211,12 @@ class RunEdits:
             refusal = error
         else:
             if answer.outcome == context_pb2.RUN_EDIT_OUTCOME_STORED:
+                del self._unconfirmed[notes][note]
                 return None
             if answer.outcome != context_pb2.RUN_EDIT_OUTCOME_OUTDATED:
                 raise _undecided(name, "the node no longer has the history that the edit belongs to")
             refusal = Conflict(f"context {name!r} was compacted during the edit", reason=Reason.EPOCH_CONFLICT)
+        del self._unconfirmed[notes][note]
         await notes.forget([note])
         return refusal
 

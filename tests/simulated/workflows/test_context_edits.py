@@ -236,3 +236,19 @@ async def test_an_edit_whose_repetition_is_refused_is_not_made_again(cluster, cl
     with pytest.raises(tallystick.Undecided, match="may have been stored"):
         await run.result()
     assert happened == ["called"]
+
+
+@tallystick.workflow
+async def edit_and_clean_up(agent):
+    try:
+        await agent.edit_context("plan", add_finding)
+    finally:
+        await agent.edit_context("plan", lambda plan: plan.list("findings").append("end"))
+
+
+@pytest.mark.parametrize("was_sent", [False, True])
+@simulated(contexts=True)
+async def test_the_cleanup_of_a_cancelled_run_follows_its_interrupted_edit(cluster, client, was_sent):
+    async with killed_in_edit(cluster, client, edit_and_clean_up, was_sent=was_sent) as run:
+        await run.cancel()
+    assert (await content(client))["findings"] == ["disk", "end"]
