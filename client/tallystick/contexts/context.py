@@ -52,7 +52,7 @@ from tallystick.contexts.views.views import Views
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Compacted, Invalid, Unavailable
 from tallystick.runs.current import CURRENT
-from tallystick.runs.pitfalls import edited_context_in_workflow
+from tallystick.runs.pitfalls import edited_context_in_workflow, opened_context_in_workflow
 from tallystick.workflows.claim_table import claims_agent
 from tallystick.workflows.store import WorkflowStore
 
@@ -122,6 +122,7 @@ class Context:
             raise RuntimeError("a context can be opened only once")
         check_may_write()
         self._calls.check_open()
+        _warn_outside_steps(opened_context_in_workflow)
         kept = await self._store.open()
         if self._contexts.has_deleted(kept.guid):  # deleted by this client: start with an empty replica
             kept = StoredReplica()
@@ -503,12 +504,16 @@ class Context:
 
     def _check_edit(self) -> None:
         self._audience.check_edit()
-        if (scope := CURRENT.get()) and scope.run.workflow and not (scope.inside or scope.run.has_ended):
-            edited_context_in_workflow(scope.run.workflow)
+        _warn_outside_steps(edited_context_in_workflow)
 
     def _watch(self) -> None:
         set_all_root_types(self.doc)
         self._state.replica.watch()
+
+
+def _warn_outside_steps(warn: Callable[[str], None]) -> None:
+    if (scope := CURRENT.get()) and scope.run.workflow and not (scope.inside or scope.run.has_ended):
+        warn(scope.run.workflow)
 
 
 def _open_claims(calls: ClientCalls, namespace: str, actor: str, guid: bytes, root: str, holder: str) -> Claims:

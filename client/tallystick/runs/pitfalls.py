@@ -44,6 +44,14 @@ def used_other_agent_in_workflow(workflow: str) -> None:
     )
 
 
+def opened_context_in_workflow(workflow: str) -> None:
+    """The code of a workflow opens a context."""
+    warn_once(
+        f"workflow {workflow} opens a shared context outside a step. It reads newer content after each long wait or "
+        "crash, so it may take another way. Use agent.read_context, which gives a replay the same content"
+    )
+
+
 def edited_context_in_workflow(workflow: str) -> None:
     """The code of a workflow edits an open context."""
     warn_once(

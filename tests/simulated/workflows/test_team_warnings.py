@@ -27,6 +27,11 @@ async def edit_open_context(agent, _folder):
         plan.counter("dollars").add(5)
 
 
+async def read_open_context(agent, _folder):
+    async with agent.client.context("plan") as plan:
+        plan.to_json()
+
+
 async def open_outbox(agent, folder):
     async with agent.outbox(f"{folder}/outbox"):
         pass
@@ -49,6 +54,7 @@ async def do(agent, what, in_step, folder):
         ("hold_claim", True, ""),
         ("edit_open_context", False, "Use agent.edit_context"),
         ("edit_open_context", True, ""),
+        ("read_open_context", False, "Use agent.read_context"),
         ("open_outbox", True, "uses an outbox"),
     ],
 )
