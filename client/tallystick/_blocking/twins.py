@@ -2378,7 +2378,7 @@ class SyncAgent:
             Conflict: `TASK_CLAIMED`, the task is claimed or finished. A replay gets the same error.
             StaleOwner: The run was retried, and has lost the task since it failed.
             NotFound: The context doesn't exist.
-            Invalid: The call is made inside a step, or not in a workflow of this agent.
+            Invalid: The call is made inside a step or `first`, or not in a workflow of this agent.
         """
         return SyncRunClaim(self._portal, self._portal.run(self._inner.claim(context, board, task)))
 

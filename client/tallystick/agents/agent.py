@@ -1547,7 +1547,7 @@ class Agent:
             Conflict: `TASK_CLAIMED`, the task is claimed or finished. A replay gets the same error.
             StaleOwner: The run was retried, and has lost the task since it failed.
             NotFound: The context doesn't exist.
-            Invalid: The call is made inside a step, or not in a workflow of this agent.
+            Invalid: The call is made inside a step or `first`, or not in a workflow of this agent.
         """
         return await claim(self._execution("claim"), context, board, task)
 
