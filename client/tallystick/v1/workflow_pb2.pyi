@@ -1775,7 +1775,10 @@ class ValueRequest(_message.Message):
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
     CONDITION_FIELD_NUMBER: _builtins.int
+    RUN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
+    run: _builtins.int
+    """of CompareValue: the number of the run that waits, or 0"""
     @_builtins.property
     def condition(self) -> Global___ValueCondition: ...
     def __init__(
@@ -1783,10 +1786,11 @@ class ValueRequest(_message.Message):
         *,
         namespace: _builtins.str = ...,
         condition: Global___ValueCondition | None = ...,
+        run: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "namespace", b"namespace", "run", b"run"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1799,10 +1803,13 @@ class CompareValueResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     EXISTS_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
+    CAME_UNIX_MS_FIELD_NUMBER: _builtins.int
     exists: _builtins.bool
     """of the agent or context"""
     value: _builtins.bytes
     """JSON; empty unless it meets the condition"""
+    came_unix_ms: _builtins.int
+    """the earliest time at which the suspended run could have got the value; 0: unknown"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(
@@ -1811,10 +1818,11 @@ class CompareValueResponse(_message.Message):
         header: _common_pb2.ResponseHeader | None = ...,
         exists: _builtins.bool = ...,
         value: _builtins.bytes = ...,
+        came_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exists", b"exists", "header", b"header", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["came_unix_ms", b"came_unix_ms", "exists", b"exists", "header", b"header", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -64,13 +64,21 @@ async def wait_for(
     condition = pb.ValueCondition(name=target.name, branch=branch, path=path, digest=digest, differs=equals is ...)
     identity: JSON = [target.name, branch, path, digest.hex(), condition.differs]
     timeout_s = None if timeout_s is None else milliseconds("timeout_s", timeout_s) / 1000
-    return await execution.waits.recorded(WAIT_FOR, identity, timeout_s, partial(_value, execution, condition))
+    look, came = partial(_value, execution, condition), partial(_came, execution, condition)
+    return await execution.waits.recorded(WAIT_FOR, identity, timeout_s, look, came)
 
 
-async def compare(store: WorkflowStore, condition: pb.ValueCondition) -> pb.CompareValueResponse:
-    """Compare a condition with what a majority has."""
-    request = pb.ValueRequest(namespace=store.namespace, condition=condition)
+async def compare(store: WorkflowStore, condition: pb.ValueCondition, run: int = 0) -> pb.CompareValueResponse:
+    """Compare a condition with what a majority has. With the number of a run, also ask when the value came."""
+    request = pb.ValueRequest(namespace=store.namespace, condition=condition, run=run)
     return await store.read(lambda stub: stub.CompareValue, request)
+
+
+async def _came(execution: Execution, condition: pb.ValueCondition) -> int:
+    own = await execution.store.get(execution.agent[1], execution.id, is_brief=True)
+    if own.can_wait_for_values and (found := await compare(execution.store, condition, execution.number)).value:
+        return found.came_unix_ms or own.now_unix_ms
+    return 0
 
 
 async def _value(execution: Execution, condition: pb.ValueCondition, wait: Wait) -> JSON:
@@ -80,16 +88,16 @@ async def _value(execution: Execution, condition: pb.ValueCondition, wait: Wait)
     is_over, pause_s = wait.until_unix_ms == 0, 0.0
     while True:
         has_existed = notes.get(EXISTED, key) if condition.branch else has_used(execution, condition.name)
-        found = await compare(store, condition)
+        found = await compare(store, condition, execution.number)
         if has_existed and not found.exists:
             reason = Reason.AGENT_NOT_FOUND if condition.branch else Reason.CONTEXT_NOT_FOUND
             raise NotFound(f"{what} was deleted while run {execution.id!r} waited for it", reason=reason)
         if found.exists and not condition.branch:
             context = await store.calls.client.describe_context(condition.name, consistency=Consistency.LINEARIZABLE)
             await record_use(execution, condition.name, context.guid)
-        if found.value:
+        if found.value and not await execution.waits.is_late(wait, found.came_unix_ms):
             return decode(found.value)
-        if is_over:
+        if is_over or found.value:
             error = TimeoutError(f"{what} did not get the awaited value at {condition.path!r} in time")
             mark_final(error)
             raise error

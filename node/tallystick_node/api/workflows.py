@@ -416,6 +416,10 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     @calls.unary
     async def CompareValue(self, request: pb.ValueRequest, context: Context) -> pb.CompareValueResponse:
         response = await value_waits.compare(self._values, request, calls.timeout_s(context))
+        run = self._read(lambda: self._rows.run_numbered(min(request.run, MAX_INTEGER))) if response.value else None
+        if run is not None and run.namespace == request.namespace:
+            mark = self._read(lambda: self._rows.mark(run.number, records.Mark.WOKEN_BY_VALUE))
+            response.came_unix_ms = value_waits.came_unix_ms(request.condition, mark)
         response.header.CopyFrom(self._headers.make())
         return response
 

@@ -186,3 +186,27 @@ async def test_a_root_without_edits_does_not_differ_from_an_empty_one(cluster, c
             plan.counter("done").add(1)
             plan.list("found").append("disk")
         assert [await run.result() for run in runs] == [1, ["disk"]]
+
+
+@tallystick.workflow
+async def races_a_timer(agent, kind):
+    wait = agent.wait_for(getattr(agent.client, kind)("plan"), path="/flags/go", equals=1)
+    return (await agent.first(timer=agent.sleep(30), value=wait))[0]
+
+
+@KINDS
+@pytest.mark.parametrize("is_late", [False, True])
+@simulated(contexts=True)
+async def test_the_time_of_a_value_decides_if_no_worker_runs_at_the_deadline(cluster, client, kind, is_late):
+    async with client.worker(waits_for_value, races_a_timer):
+        wait = await client.agent("ann").start(waits_for_value, kind, {"equals": 1, "timeout_s": 30})
+        race = await client.agent("bob").start(races_a_timer, kind)
+        for run in (wait, race):
+            await has_status(run, "waiting")
+    await asyncio.sleep(40 if is_late else 5)
+    await put(client, kind, 1)
+    await asyncio.sleep(40)
+    async with client.worker(waits_for_value, races_a_timer):
+        assert await race.result() == ("timer" if is_late else "value")
+        (outcome,) = await asyncio.gather(wait.result(), return_exceptions=True)
+        assert isinstance(outcome, TimeoutError) if is_late else outcome == 1

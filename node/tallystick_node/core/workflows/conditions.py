@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -10,7 +11,7 @@ import orjson
 from tallystick_node.core import limits
 from tallystick_node.core.types import Applied
 from tallystick_node.core.workflows.queues import make_due
-from tallystick_node.core.workflows.records import Wait, WaitKind
+from tallystick_node.core.workflows.records import Mark, Wait, WaitKind
 from tallystick_node.core.workflows.runs import RunsResult
 
 if TYPE_CHECKING:
@@ -49,6 +50,11 @@ class Condition(NamedTuple):
         """The name of its `Wait`."""
         return orjson.dumps(list(self)).decode()
 
+    @property
+    def number(self) -> int:
+        """Distinguishes it from the other conditions of a run, whether or not its source exists."""
+        return int.from_bytes(hashlib.sha256(self._replace(has_existed=True).text.encode()).digest()[:6])
+
     def source(self, namespace: str) -> Source:
         return Source(namespace, self.name, self.branch)
 
@@ -68,5 +74,7 @@ class WakeRuns:
 def wake_runs(tables: Tables, command: WakeRuns) -> Applied:
     wait = Wait(WaitKind.VALUE, command.condition)
     for run in tables.workflows.waiting_for(command.namespace, wait, limits.RUNS_WOKEN_AT_ONCE):
+        mark = command.time_unix_ms, Condition.of(command.condition).number
+        tables.workflows.save_mark(run, Mark.WOKEN_BY_VALUE, mark)
         make_due(tables, run, command.time_unix_ms)
     return Applied(RunsResult())

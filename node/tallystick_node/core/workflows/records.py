@@ -189,6 +189,8 @@ class Mark(enum.IntEnum):
     """The seq of the oldest state from before its start that it has read."""
     GAVE_UP = 29
     """Its number of retries when it last ended with `GiveUp`."""
+    WOKEN_BY_VALUE = 40
+    """When `WakeRuns` has ended its last wait for values, and the `Condition.number` of that command."""
     UPLOADED_AT = 23
     """The times at which it has last stored chunks."""
     UPLOADED = 31

@@ -464,6 +464,8 @@ def suspend(tables: Tables, command: SuspendRun) -> Applied:
         _check_no_circle(tables, run, number, seen)
     times = [each for each in (command.wake_unix_ms, 0 if run.cancel else run.deadline_unix_ms) if each != NEVER]
     due_unix_ms = min(times, default=NEVER)
+    if command.conditions:
+        tables.workflows.save_mark(run, Mark.WOKEN_BY_VALUE, ())
     has_new_cancel = run.cancel and not command.knows_cancel
     over = {each for each in waits if _is_over(tables, run.namespace, each)}
     ends_left = max(1, command.ends) - len(over)
