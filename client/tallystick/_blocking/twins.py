@@ -2461,7 +2461,7 @@ class SyncAgent:
             timezone: the name of a time zone, or its `ZoneInfo`.
 
         Raises:
-            Invalid: the cron text or the time zone is not valid.
+            Invalid: the cron text or the time zone is not valid, or the calling run is under a budget.
             QuotaExceeded: the agent has 100 schedules.
         """
         return self._portal.run(self._inner.schedule(name, workflow, *args, cron=cron, timezone=timezone, **kwargs))

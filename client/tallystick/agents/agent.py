@@ -1612,7 +1612,7 @@ class Agent:
             timezone: the name of a time zone, or its `ZoneInfo`.
 
         Raises:
-            Invalid: the cron text or the time zone is not valid.
+            Invalid: the cron text or the time zone is not valid, or the calling run is under a budget.
             QuotaExceeded: the agent has 100 schedules.
         """
         timezone = str(timezone) if isinstance(timezone, tzinfo) else timezone

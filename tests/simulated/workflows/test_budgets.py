@@ -251,3 +251,20 @@ async def test_a_start_with_the_id_of_a_replaced_run_gets_a_warning(cluster, cli
     for day in ("monday", "tuesday", "monday"):
         await client.agent("a").start(spender, id=day, at=60, if_busy="replace")
     assert caplog.text.count("a start with its id does nothing") == 1
+
+
+@tallystick.workflow
+async def scheduling_a_spender(agent, depth):
+    if depth:
+        await agent.client.agent("child").run(scheduling_a_spender, depth - 1)
+    else:
+        await agent.schedule("s", spender, cron="@daily")
+
+
+@simulated()
+async def test_a_schedule_that_would_escape_a_budget_is_refused(cluster, client):
+    for depth in range(2):
+        with pytest.raises(tallystick.Invalid, match="under a budget"):
+            await client.agent(f"a{depth}").run(scheduling_a_spender.with_options(budget={"dollars": 1}), depth)
+    await client.agent("free").run(scheduling_a_spender.with_options(budget={}), 0)
+    assert [each.agent async for each in client.schedules()] == ["free"]

@@ -106,6 +106,16 @@ def check_retry(rows: WorkflowTables, run: RunRecord) -> None:
         )
 
 
+def check_schedule(rows: WorkflowTables, creator: RunRecord) -> None:
+    """Refuse a schedule that is set under a budget, since the runs of a schedule are nobody's descendants."""
+    if any(budget.amounts for _, budget in covering(rows, creator)):
+        raise Invalid(
+            f"run {creator.id!r} is under a budget, which the runs of a schedule would escape. "
+            "Plan each run with start(..., at=...), or set the schedule from code that has no budget",
+            metadata={"field": "budget"},
+        )
+
+
 def unreported(rows: WorkflowTables, run: RunRecord) -> list[str]:
     """Return the figures that are in the budget of a run that is done, but not in its usage."""
     if run.status is not RunStatus.DONE or (budget := rows.budget(run.number)) is None:

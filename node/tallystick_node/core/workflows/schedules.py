@@ -104,7 +104,8 @@ def set_schedule(tables: Tables, command: SetSchedule) -> Applied:
             reason=Reason.RUN_QUOTA,
             metadata={"limit": str(limits.SCHEDULES)},
         )
-    checks.find_writer(tables, target.namespace, command.for_run)
+    if writer := checks.find_writer(tables, target.namespace, command.for_run):
+        budgets.check_schedule(rows, writer)
     references.check_payloads(tables, target, command.arguments)
     events = runs.create_agent(tables, target, now, command.actor)
     schedule = _changed(before, command, rows.next_number() if before is None else before.number)
