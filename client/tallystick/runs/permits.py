@@ -23,8 +23,8 @@ from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
 from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick._util.shield import shield
-from tallystick.errors import Refused, TallystickError, Unavailable, Undecided
-from tallystick.runs.limit_block import AROUND
+from tallystick.errors import Invalid, Refused, TallystickError, Unavailable, Undecided
+from tallystick.runs.limit_block import AROUND, BLOCK
 from tallystick.runs.log import AgentLog
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import refused_by_older_nodes
@@ -126,6 +126,7 @@ class Permits:
         around = [each.number for each in permit.held_around()]
         if len(around) >= (permit.limit.concurrency or LIMIT_CONCURRENCY):  # It might never be the first in line.
             raise circle_at(permit.limit.name)
+        _check_outer_rates(permit)
         async with self._first_in_line(permit, call):
             try:
                 while not (permit.is_held or permit.is_over):
@@ -284,6 +285,16 @@ class Permits:
     async def _write(self, method: Callable[[Endpoint], Any], request: Any) -> pb.PermitResponse:
         answer: pb.PermitResponse = await self._calls.write(method, request, key="", timeout_s=None)
         return answer
+
+
+def _check_outer_rates(permit: Permit) -> None:
+    """Calls that a rate has spaced can pile up at an inner limit, and then begin together."""
+    for outer in permit.around:
+        if outer.limit.rate and not outer.is_over and outer.name.endswith(BLOCK):
+            raise Invalid(
+                f"limit {permit.limit.name!r} is used inside a block of limit {outer.limit.name!r}, so the calls that "
+                "it delays could exceed the block's rate. Give the rate to the inner limit, or leave the block first"
+            )
 
 
 def permits_of(run: Run) -> Permits | None:

@@ -388,7 +388,8 @@ async def test_a_step_that_does_not_wait_takes_one_more_commit(cluster, client, 
 @simulated()
 async def test_a_maximum_is_a_refusal(cluster, client, monkeypatch, maximum):
     async def plain(agent):
-        async with agent.limit(TOKENS):
+        await counted("first", "x")
+        async with agent.limit(ONE):
             await counted("other", "x")
 
     monkeypatch.setattr(limits, maximum, 1)
@@ -558,3 +559,18 @@ async def test_a_late_grant_and_a_step_outside_the_run_get_warnings(cluster, cli
         await run.result()
     assert "more than a second to arrive" in caplog.text
     assert "its limit doesn't apply" in caplog.text
+
+
+@tallystick.workflow
+async def limited_under_a_rate(agent):
+    async with agent.limit(TOKENS):
+        await agent.sleep(30)
+        with pytest.raises(Invalid, match="could exceed the block's rate"):
+            await alone("inside")
+    await alone("after")
+
+
+@simulated()
+async def test_a_limit_that_could_bunch_the_calls_under_a_rate_is_refused(cluster, client):
+    await client.agent("a").run(limited_under_a_rate)
+    assert (happened, await permits(client)) == (["after"], [])
