@@ -81,7 +81,7 @@ class LimitBlock:
         inside, replay = self._scope.inside, self._run.replay
         permit = self._permit = Permit(permits, *self._wanted, outlasts_lease=not inside)
         call = Call(caller, LIMIT, call_digest(LIMIT, inside, [permit.limit.name, permit.key]))
-        call.is_mutex = permit.limit.concurrency == 1
+        call.is_exclusive = permit.limit.concurrency is not None
 
         async def find() -> None:
             permit.name = call.name + BLOCK

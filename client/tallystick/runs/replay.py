@@ -90,7 +90,7 @@ class Call:
         identified_by, identity: for an effect with that option, the digests of its parameters and of their values.
         given: for a step with `identified_by`, the digest of all its arguments that are JSON.
         once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
-        is_limited, is_mutex: it is a step with a limit, or enters a block whose limit has a single permit.
+        is_limited, is_exclusive: it is a step with a limit, or enters a block whose limit has a concurrency.
         after_seq: where the newest of the stored results ended that its task has got before it.
         count: distinguishes it from equal calls.
         key: that of its notes. Each wait for one question has its own.
@@ -122,7 +122,7 @@ class Call:
     given: str = ""
     once_per: tuple[str, ...] | None = None
     is_limited: bool = False
-    is_mutex: bool = False
+    is_exclusive: bool = False
 
     after_seq: int = 0
     count: int = 0

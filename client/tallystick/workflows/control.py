@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from typing import Final
 from weakref import WeakSet
@@ -29,8 +29,8 @@ from tallystick.workflows.waits import RECEIVE, SLEEP, WAIT_FOR
 
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""
-_TASKS_PER_MUTEX: Final = 16
-"""Entering a mutex looks at no more tasks than this on average, so that a large `gather` stays linear."""
+_SURVEYS_AT_ONCE: Final = 16
+"""Further blocks in one iteration of the event loop share a survey, so that a large `gather` doesn't stall the loop."""
 _CALLS_OVER_BUDGET: Final = 10
 """So often may a step still report usage after the budget has run out, since the code can ignore its cancel."""
 
@@ -59,7 +59,8 @@ class WorkflowControl:
     ) -> None:
         self._stored, self._store, self._output, self._delays = stored, store, output, delays
         self._code, self._suspension, self._cancellation = code, suspension, cancellation
-        self._call_count = self._mutex_count = 0
+        self._call_count = 0
+        self._entering: list[str] = []
         self._paid: set[str] = set()
         self._overtaken: dict[str, WeakSet[object]] = {}
 
@@ -74,7 +75,7 @@ class WorkflowControl:
         main = self._code.main
         if self._cancellation.is_delivered and main is not None and asyncio.current_task() is main:
             main.uncancel()  # Otherwise `asyncio.timeout` in the cleanup would take its own cancel for this one.
-        if (call.label in _COUNTED or call.is_mutex) and not call.caller.scope.inside:
+        if (call.label in _COUNTED or call.is_exclusive) and not call.caller.scope.inside:
             self._check_order(call)
         if not self._call_count and call.caller.scope.run.replay.has_blocks:
             from tallystick.runs.permits import permits_of
@@ -220,12 +221,23 @@ class WorkflowControl:
                 f"two parallel tasks or threads of workflow {self._stored.workflow} call {call.label}, and a later "
                 f"execution could swap their results. {remedy}, or move it into a step with arguments"
             )
-        if call.is_mutex:
-            self._mutex_count += 1
-            if (self._mutex_count - 1) % (1 + len(call.caller.scope.run.tasks) // _TASKS_PER_MUTEX):
-                return
         others: list[object] = [each for each in list(call.caller.scope.run.threads) if each is not self._code]
         if not self._code.is_blocking and own is not self._code.main:
-            others += self._code.survey().left_to_chance()
-        if others := [each for each in others if each is not own]:
-            self._overtaken.setdefault(call.digest, WeakSet()).update(others)
+            if call.is_exclusive:
+                self._entering.append(call.digest)
+            if not call.is_exclusive or len(self._entering) <= _SURVEYS_AT_ONCE:
+                others += (waiting := self._code.survey().left_to_chance())
+                if call.is_exclusive and len(self._entering) == 1:
+                    asyncio.get_running_loop().call_soon(self._survey_for_blocks, waiting)
+        self._overtake(call.digest, [each for each in others if each is not own])
+
+    def _survey_for_blocks(self, waited_before: Sequence[object]) -> None:
+        """Make the shared survey. It runs before any task that was waiting while those blocks were entered."""
+        digests, self._entering = set(self._entering[_SURVEYS_AT_ONCE:]), []
+        waiting = [*waited_before, *self._code.survey().left_to_chance()] if digests else []
+        for digest in digests:
+            self._overtake(digest, waiting)
+
+    def _overtake(self, digest: str, others: Sequence[object]) -> None:
+        if others:
+            self._overtaken.setdefault(digest, WeakSet()).update(others)

@@ -531,19 +531,27 @@ async def test_a_block_that_a_deploy_has_removed_gives_its_permit_back(cluster, 
 
 
 @tallystick.workflow
-async def entering_by_chance(agent):
-    async def enter(delay_s):
-        await asyncio.sleep(delay_s)
-        async with agent.limit(ONE):
+async def entering_by_chance(agent, concurrency, others, delays_s):
+    async def enter(key, delay_s=0):
+        if delay_s:
+            await asyncio.sleep(delay_s)
+        async with agent.limit(Limit("pool", concurrency=concurrency), key=key):
             await note(delay_s)
 
-    await asyncio.gather(enter(0.1), enter(0.2))
+    await asyncio.gather(*(enter("other") for _ in range(others)), *(enter("same", each) for each in delays_s))
+
+
+@pytest.mark.parametrize("arguments", [(1, 0, [0.1, 0.2]), (2, 0, [0.1, 0.2]), (1, 17, [0.1, 0])])
+@simulated()
+async def test_tasks_that_could_swap_a_permit_in_a_replay_are_refused(cluster, client, arguments):
+    with pytest.raises(Invalid, match="two parallel tasks"):
+        await client.agent("a").run(entering_by_chance, *arguments)
 
 
 @simulated()
-async def test_tasks_that_could_swap_a_mutex_in_a_replay_are_refused(cluster, client):
-    with pytest.raises(Invalid, match="two parallel tasks"):
-        await client.agent("a").run(entering_by_chance)
+async def test_many_tasks_can_enter_blocks_in_a_fixed_order(cluster, client):
+    await client.agent("a").run(entering_by_chance, 2, 18, [0.1])
+    assert sorted(happened) == [0] * 18 + [0.1]
 
 
 @simulated()
