@@ -127,6 +127,7 @@ class Permits:
         if len(around) >= (permit.limit.concurrency or LIMIT_CONCURRENCY):  # It might never be the first in line.
             raise circle_at(permit.limit.name)
         _check_outer_rates(permit)
+        self.state_turns.check_can_give_way(permit, call)
         async with self._first_in_line(permit, call):
             try:
                 while not (permit.is_held or permit.is_over):

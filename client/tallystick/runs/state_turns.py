@@ -1,7 +1,7 @@
 """Keeps a call that has the state from waiting for a permit whose holder is waiting for the state.
 
 A limited step hasn't read the state yet, so it lets the holder go first. A call inside a step with the state can't do
-that, and is refused if no other permit is left.
+that, so it is refused.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from tallystick.errors import Conflict, Reason
+from tallystick.errors import Invalid
 from tallystick.runs.limit_block import AROUND
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class StateTurns:
     def __init__(self) -> None:
         self._turns: dict[Call, _Turn] = {}
         self._under: dict[Permit, dict[Call, _Turn]] = {}
-        self._waits: dict[asyncio.Future[Exception], tuple[Permit, Call]] = {}
+        self._waits: dict[asyncio.Future[None], Permit] = {}
 
     def __contains__(self, call: Call) -> bool:
         return call in self._turns
@@ -71,14 +71,22 @@ class StateTurns:
                 if not self._under[permit]:
                     del self._under[permit]
 
+    def check_can_give_way(self, permit: Permit, call: Call) -> None:
+        """Refuse a call that would have to keep the state while it waits for a holder of its limit."""
+        if permit.limit.concurrency and (call.caller.scope.has_state or (call in self and permit.held_around())):
+            raise Invalid(
+                f"this call could wait forever for limit {permit.limit.name!r}, since its step has the state, which a "
+                "holder of a permit may need. Use the limit only on the step that takes `state`, or only outside it"
+            )
+
     @contextmanager
     def watching(self, permit: Permit, call: Call, look: Look) -> Iterator[Look]:
         """Give the block a version of `look` that raises an error once the wait holds up a holder of its limit."""
-        if not (permit.limit.concurrency and (call in self or call.caller.scope.has_state)):
+        if not (permit.limit.concurrency and call in self):
             yield look
             return
-        ended: asyncio.Future[Exception] = asyncio.get_running_loop().create_future()
-        self._waits[ended] = permit, call
+        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waits[ended] = permit
         try:
             self._check(ended)
             yield partial(_look_until, look, ended)
@@ -98,27 +106,17 @@ class StateTurns:
     def _holders(self, permit: Permit) -> list[Permit]:
         return [each for each in self._under if each.is_held and each.queue == permit.queue]
 
-    def _check(self, ended: asyncio.Future[Exception]) -> None:
-        permit, call = self._waits[ended]
-        if ended.done() or not (holders := self._holders(permit)):
-            return
-        around = permit.held_around()
-        if call in self and not around:
-            ended.set_result(MustGiveWayError())
-        elif len({*holders, *around}) >= (permit.limit.concurrency or 0):
-            message = (
-                f"this call would wait forever for limit {permit.limit.name!r}, since its step has the state, and the "
-                "holders of all permits need the state too. Make the limited call outside the step that takes `state`"
-            )
-            ended.set_result(Conflict(message, reason=Reason.RUN_CIRCLE))
+    def _check(self, ended: asyncio.Future[None]) -> None:
+        if not ended.done() and self._holders(self._waits[ended]):
+            ended.set_result(None)
 
 
-async def _look_until(look: Look, ended: asyncio.Future[Exception]) -> object:
+async def _look_until(look: Look, ended: asyncio.Future[None]) -> object:
     looking: asyncio.Future[Any] = asyncio.create_task(look())
     try:
         await asyncio.wait([looking, ended], return_when=asyncio.FIRST_COMPLETED)
         if looking.done():
             return looking.result()
-        raise ended.result()
+        raise MustGiveWayError
     finally:
         looking.cancel()

@@ -22,6 +22,7 @@ from tests.simulated.workflows.harness import happened, has_happened, has_status
 pytestmark = pytest.mark.slow
 
 ONE = Limit("one", concurrency=1)
+PAIR = Limit("pair", concurrency=2)
 PROVIDER = Limit("provider", concurrency=5, rate=290, per_s=60)
 TOKENS = Limit("tokens", rate=100)
 
@@ -330,8 +331,13 @@ async def add_with_permit(state, what):
     state.setdefault("added", []).append(what)
 
 
+@tallystick.step(limit=PAIR)
+async def add_under_pair(state):
+    happened.append("added")
+
+
 @tallystick.workflow
-async def sharing_state(agent, pause_s=0, is_inner=False):
+async def sharing_state(agent, pause_s=0):
     entered = asyncio.Event()
 
     async def block():
@@ -343,9 +349,9 @@ async def sharing_state(agent, pause_s=0, is_inner=False):
 
     async def step(what):
         await entered.wait()
-        await (add_to_state(what, calls_limited=True) if is_inner else add_with_permit(what))
+        await add_with_permit(what)
 
-    await asyncio.gather(block(), *map(step, "a" if is_inner else "aab"))
+    await asyncio.gather(block(), *map(step, "aab"))
     return await add_to_state("last")
 
 
@@ -360,12 +366,18 @@ async def test_a_step_that_waits_for_a_permit_leaves_the_state_to_its_holder(clu
 
 
 @simulated()
-async def test_a_call_inside_a_step_is_refused_if_all_holders_need_its_state(cluster, client):
-    async with client.worker(sharing_state):
-        run = await client.agent("a").start(sharing_state, is_inner=True)
-        with pytest.raises(Conflict, match="holders of all permits need the state") as refused:
-            await run.result(timeout_s=100)
-    assert refused.value.reason is Reason.RUN_CIRCLE
+async def test_a_call_that_would_keep_the_state_while_it_waits_is_refused(cluster, client):
+    async def inside_the_step(_agent):
+        await add_to_state("a", calls_limited=True)
+
+    async def under_its_own_limit(agent):
+        async with agent.limit(PAIR):
+            await add_under_pair()
+
+    for function in inside_the_step, under_its_own_limit:
+        with pytest.raises(Invalid, match="its step has the state"):
+            await client.agent(function.__name__).run(function)
+    assert (happened, await permits(client)) == ([], [])
 
 
 @simulated()
