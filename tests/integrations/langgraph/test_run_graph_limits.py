@@ -11,6 +11,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
+from tallystick.runs.pitfalls import warn_once
 from tests.wait import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -66,3 +67,11 @@ async def test_the_calls_of_a_graph_wait_for_permits(tmp_path):
         assert [await run.result(timeout_s=WITHIN_S) for run in runs] == [["hello", "hello"]] * 3
         with pytest.raises(tallystick.Invalid, match="couldn't wait for its limit"):
             await client.agent("blocking").run(limited_turn, "blocks_loop")
+
+
+async def test_a_limit_that_no_model_call_has_used_gets_a_warning(tmp_path, caplog):
+    warn_once.cache_clear()
+    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
+        for node, warnings in ("awaits", 0), ("uses_tool", 1):
+            await client.agent(node).run(limited_turn, node)
+            assert caplog.text.count("without calling a LangChain model") == warnings

@@ -110,7 +110,7 @@ class GraphTasks(BaseCallbackHandler):
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
         self.interrupted_steps: Final[set[str]] = set()
         self.finished_with_tools: Final[set[str]] = set()
-        self.mixes_answers = False
+        self.mixes_answers = self.has_called_model = False
         self._new_failures: set[str] = set()
         self.unstored_starts: Final[set[UUID]] = set()
         self._order = StartOrder(scope.run.replay.notes)
@@ -256,6 +256,7 @@ class GraphTasks(BaseCallbackHandler):
         self._begin_call(run_id, event, f"tool/{serialized.get('name')}", identity, self._options.tool).is_silent = True
 
     def on_llm_start(self, *_: Any, run_id: UUID, **event: Any) -> None:
+        self.has_called_model = True
         part = self._begin_call(run_id, event, "model", None, self._options.model)
         part.model = (event.get("metadata") or {}).get("ls_model_name") or ""
         part.is_silent |= TAG_NOSTREAM in (event.get("tags") or ())

@@ -273,6 +273,12 @@ class _Turn:
                 "a subgraph calls tools, but run_graph doesn't store its tasks, so a replay may repeat those calls "
                 "with new keys. Compile it without a checkpointer argument, and invoke it without a thread_id"
             )
+        is_whole_turn = not (value is None or isinstance(value, Command) or self._raised)
+        if is_whole_turn and (limited := self._options.model.limit) and not tasks.has_called_model:
+            warn_once(
+                f"a graph has ended without calling a LangChain model, so limit {limited.limit.name!r} in model_calls "
+                "wasn't used. If a node calls a provider's SDK, move that request into a step with this limit"
+            )
         asked: list[_Asked] = []
         for id_, (place, raised) in self._raised.items():
             question, (task, count) = interrupts.question_of(self._saver.serde, place, raised), self._origins[id_]
