@@ -106,7 +106,8 @@ def circle_at(name: str) -> Conflict:
     """Return the error for a call that could never get a permit."""
     return Conflict(
         f"this call would wait forever for limit {name!r}, since the steps and blocks around it hold all permits. "
-        "Use the limit only for the inner call or only for the outer one",
+        "Use the limit only for the inner call or only for the outer one. A task that is started in a block counts "
+        "as part of it, so start a background task before or after the block",
         reason=Reason.RUN_CIRCLE,
     )
 
