@@ -176,6 +176,7 @@ def test_nothing_stays_taken_wherever_a_block_with_a_step_is_cancelled(block: st
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_claim_is_released() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as one, one.context("work") as mine:
@@ -256,6 +257,7 @@ def test_a_step_that_did_not_start_is_recorded_before_a_waiting_client_gets_the_
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_late_release_does_not_end_the_next_lease_of_the_same_holder() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async def use(client: Client, name: str, mark: Mark) -> None:

@@ -128,6 +128,7 @@ def test_an_error_of_tallystick_in_a_step_is_remembered_too(world):
     assert world.effects == ["stranger"]
 
 
+@pytest.mark.slow
 def test_a_step_that_calls_steps_keeps_their_failures_through_a_kill(world):
     @step
     async def outer():
@@ -532,6 +533,7 @@ def test_a_finished_child_does_not_run_again(world):
     assert world.effects == ["tides", "tides"]
 
 
+@pytest.mark.slow
 def test_a_continued_caller_ends_the_run_of_its_child(world, monkeypatch):
     end = Runs._end
 

@@ -223,6 +223,7 @@ def test_a_complete_copy_is_never_far_back(monkeypatch: pytest.MonkeyPatch) -> N
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_the_log_says_so_if_retention_has_removed_the_first_arguments(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(client: Client) -> None:
         service, agent = Service(), client.agent("a")

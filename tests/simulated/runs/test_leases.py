@@ -156,6 +156,7 @@ def test_a_new_leader_ends_the_lease_of_a_holder_that_is_gone() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_without_a_majority_a_lease_is_lost_by_ones_own_clock() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(timeout_s=2.0) as client:
@@ -251,6 +252,7 @@ def test_an_agent_object_has_one_lease_and_a_lease_is_used_once() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_of_two_blocks_of_one_object_the_later_one_gives_the_lease_back() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

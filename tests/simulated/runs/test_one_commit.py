@@ -81,6 +81,7 @@ async def test_a_run_takes_two_commits_and_one_for_each_step(cluster, client, co
     assert not (await agent.describe_lease()).is_held
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("most", [200, 2])
 @simulated()
 async def test_the_kept_results_come_with_the_lease_unless_they_are_too_many(cluster, client, most, monkeypatch):
@@ -202,6 +203,7 @@ async def test_only_a_plain_step_runs_under_a_lease_that_was_revoked(cluster, cl
     assert [each async for each in client.agents()] == []
 
 
+@pytest.mark.slow
 @simulated()
 async def test_no_step_runs_under_a_lease_that_has_run_out(cluster, client, monkeypatch):
     monkeypatch.setattr(Lease, "_renew_until_lost", lambda _: asyncio.Event().wait())

@@ -52,6 +52,7 @@ async def titles(client: Client) -> str:
     return "".join([(await client.schemas.get(SUBJECT, version)).document["title"] for version in versions])
 
 
+@pytest.mark.slow
 def test_a_repeated_answer_returns_and_never_answers_a_later_question() -> None:
     async def scenario(client: Client) -> None:
         await ask(client)

@@ -82,6 +82,7 @@ def test_of_two_answers_the_first_counts() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_a_question_outlives_its_program_and_its_answer_counts_for_that_text_alone() -> None:
     async def scenario(client: Client) -> None:
         for _ in range(2):
@@ -196,6 +197,7 @@ def test_questions_are_in_no_listing_and_no_team() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_an_id_names_one_question_of_an_agent() -> None:
     async def scenario(client: Client) -> None:
         for agent in ("a", "b"):
@@ -335,6 +337,7 @@ def test_the_command_line_lists_and_answers(capsys: pytest.CaptureFixture[str]) 
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_waiting_program_logs_the_command_that_answers(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(client: Client) -> None:
         with pytest.raises(TimeoutError):

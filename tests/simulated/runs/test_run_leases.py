@@ -73,6 +73,7 @@ def test_a_run_that_lost_its_lease_does_not_take_it_from_the_one_that_continued(
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_run_that_only_fails_has_made_no_progress_for_a_supervisor():
     @tallystick.step(attempts=1)
     async def fails():

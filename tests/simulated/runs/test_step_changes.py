@@ -96,6 +96,7 @@ def test_a_change_is_one_operation_a_list_or_a_function_that_may_be_async() -> N
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_refused_change_is_stored_with_the_result_and_made_by_the_next_run() -> None:
     async def scenario(client: Client, agent: Agent, bank: Bank) -> None:
         def paid(result: JSON) -> Operation:
@@ -250,6 +251,7 @@ def test_a_result_that_was_looked_up_or_given_by_hand_changes_the_state_too() ->
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_large_result_is_kept_when_its_change_is_refused() -> None:
     async def scenario(client: Client, agent: Agent, _: Bank) -> None:
         def large() -> str:

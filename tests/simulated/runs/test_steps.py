@@ -100,6 +100,7 @@ def test_an_exception_is_recorded_and_goes_on() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_what_was_begun_is_ambiguous_and_settled_as_it_is_said() -> None:
     async def scenario(agent: Agent, effects: Effects) -> None:
         await left_ambiguous(agent)
@@ -252,6 +253,7 @@ def test_a_second_call_in_the_same_client_waits_for_the_first() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_step_that_calls_itself_is_refused() -> None:
     async def scenario(agent: Agent, _: Effects) -> None:
         async def effect() -> str:
@@ -390,6 +392,7 @@ def test_who_is_cancelled_while_a_turn_begins_leaves_none_open() -> None:
     run(scenario, nodes=3)
 
 
+@pytest.mark.slow
 def test_of_two_that_retry_at_once_one_is_granted_the_attempt() -> None:
     async def scenario(agent: Agent, effects: Effects) -> None:
         await left_ambiguous(agent)

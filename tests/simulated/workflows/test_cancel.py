@@ -203,6 +203,7 @@ async def counting(agent):
     return None
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_cancel_in_a_loop_without_calls_comes_in_the_same_round_again(cluster, client):
     assert (await cancelled_after(client, 4.5, counting), happened) == (4, [["cleaned up", 4]])
@@ -280,6 +281,7 @@ async def erratic(agent):
         raise
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_run_that_has_cleaned_up_and_misses_that_place_later_is_not_done(cluster, client, caplog):
     assert await cancelled_after(client, 1, erratic) == "cancelled"

@@ -42,6 +42,7 @@ async def runs_provided(agent, seconds):
     return await agent.client.agent("child").run(provided, seconds)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_retry_reaches_awaited_children_that_failed_after_their_parent(cluster, client, caplog):
     async with client.worker(fan_of_provided, provided):
@@ -53,6 +54,7 @@ async def test_a_retry_reaches_awaited_children_that_failed_after_their_parent(c
     assert "cannot retry" not in caplog.text
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_retry_reaches_a_child_in_agent_run(cluster, client):
     async with client.worker(runs_provided):
@@ -64,6 +66,7 @@ async def test_a_retry_reaches_a_child_in_agent_run(cluster, client):
     assert (await run.info()).usage == {"calls": 2}
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_cancel_reaches_a_child_in_agent_run(cluster, client):
     async with client.worker(runs_provided, provided):
@@ -95,6 +98,7 @@ async def falls_back_after_half(agent, recovers):
     await tallystick.emit("fallback")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recovers", [False, True])
 @simulated()
 async def test_a_failed_attempt_withdraws_the_text_of_steps_that_it_cancelled(cluster, client, recovers):
@@ -211,6 +215,7 @@ async def say_inside(text):
     await say(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_s", [1, 7200])
 @simulated()
 async def test_the_text_of_inner_steps_that_the_last_attempt_skips_is_withdrawn(cluster, client, pause_s):
@@ -238,6 +243,7 @@ async def test_the_text_of_inner_steps_that_the_last_attempt_skips_is_withdrawn(
     assert happened[1] - happened[0] >= pause_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_parallel", [False, True])
 @simulated()
 async def test_a_step_that_raises_keyboard_interrupt_fails_only_its_run(cluster, client, is_parallel):
@@ -258,6 +264,7 @@ async def test_a_step_that_raises_keyboard_interrupt_fails_only_its_run(cluster,
         signal.signal(signal.SIGINT, before)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_agent_run_says_that_it_waits_for_a_lease(cluster, client, caplog):
     happened.append("repaired")
@@ -402,6 +409,7 @@ async def test_one_retry_reaches_the_children_that_are_awaited_in_sequence(clust
     assert await never_awaited.status() == "failed"
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_step_that_waits_for_the_state_lets_a_long_pause_suspend_the_run(cluster, client):
     @tallystick.step(backoff=lambda _: 100)

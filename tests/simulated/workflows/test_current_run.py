@@ -52,6 +52,7 @@ async def failing_key(agent):
     await fail_with_key()
 
 
+@pytest.mark.slow
 @simulated(nodes=3)
 async def test_a_continued_run_has_the_same_key_under_any_lease(cluster, client):
     with pytest.raises(ValueError, match=r"\w{32}") as first:
@@ -70,6 +71,7 @@ async def say_when_due(agent):
     await agent.sleep(10)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_late_run_knows_its_scheduled_time_also_in_a_replay(cluster, client):
     await client.agent("a").schedule("daily", say_when_due, cron="0 7 * * *")

@@ -50,6 +50,7 @@ async def test_it_is_an_ordinary_failure_of_the_step(cluster, client, caplog, tr
     assert "never retrieved" not in caplog.text
 
 
+@pytest.mark.slow
 @simulated()
 async def test_output_that_the_node_refuses_fails_only_its_step(cluster, client, monkeypatch):
     of_client = output.EVENT_DEPTH, output.EVENT_PAYLOADS, output.BATCH_EVENTS

@@ -30,6 +30,7 @@ def delay_first(client, monkeypatch, is_chosen):
     return lambda: delayed[0](delayed[1], timeout=5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removal", ["unschedule", "delete", "erase"])
 @simulated()
 async def test_a_delayed_schedule_does_not_come_back(cluster, client, monkeypatch, removal):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 import tallystick
 from tallystick.testing import eventually
 from tallystick.v1 import workflow_pb2
@@ -16,6 +18,7 @@ async def busy(agent):
     await asyncio.sleep(1)  # The run keeps its worker, so only the news can cancel it.
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_cancel_whose_news_comes_before_the_answer_to_the_claim_reaches_the_run(cluster, client, monkeypatch):
     async def answering_late(store, *args, **options):

@@ -136,6 +136,7 @@ async def test_workers_leave_a_run_to_its_caller(cluster, client, caller_stays):
         await asyncio.wait([call])
 
 
+@pytest.mark.slow
 @simulated()
 async def test_agent_run_executes_no_earlier_run_and_joins_no_planned_one(cluster, client):
     agent = client.agent("ann")
@@ -229,6 +230,7 @@ async def test_a_known_id_with_another_time_warns_and_any_time_is_listed(cluster
     assert [each.due.year async for each in client.runs()] == [9999]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_run_names_the_misspelt_workflow_before_it(cluster, client):
     await client.agent("ann").start("relpy")

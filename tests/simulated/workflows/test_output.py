@@ -85,6 +85,7 @@ async def test_a_reader_moves_to_another_node(cluster, client):
         assert await live == WHOLE
 
 
+@pytest.mark.slow
 @simulated(run_output_kept_s=600)
 async def test_the_stream_ends_with_a_cancel_and_is_removed_later(cluster, client):
     async with client.worker(speech):
@@ -152,6 +153,7 @@ async def killed_after_last_word(agent):
     await asyncio.sleep(0.5)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_the_output_of_a_step_is_stored_before_its_result(cluster, client, monkeypatch):
     write = WorkflowStore.write

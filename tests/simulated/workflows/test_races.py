@@ -71,6 +71,7 @@ async def replayed(client, function):
         return await result_of(await started(client, function))
 
 
+@pytest.mark.slow
 @simulated()
 async def test_the_winner_wins_again_although_the_loser_is_faster_in_the_replay(cluster, client):
     async def contestant(seconds, afterwards_s):
@@ -81,6 +82,7 @@ async def test_the_winner_wins_again_although_the_loser_is_faster_in_the_replay(
     assert await replayed(client, lambda agent: agent.first(a=contestant(0, 1.5), b=contestant(1, 1))) == ["a", 0]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_equal_calls_of_the_winner_the_loser_and_later_code_keep_their_results(cluster, client):
     async def contestant(is_late, seconds):
@@ -98,6 +100,7 @@ async def test_equal_calls_of_the_winner_the_loser_and_later_code_keep_their_res
     assert charged() == ["equal"] * 3 + ["last"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_loser_makes_no_call_in_the_replay_that_it_had_not_come_to(cluster, client):
     async def late():
@@ -203,6 +206,7 @@ async def test_a_winner_that_fails_raises_its_error_and_a_retry_continues_only_i
         assert await result_of(run) == ["a", "hello"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_loser_stops_although_its_step_catches_the_cancel(cluster, client):
     @tallystick.step
@@ -365,6 +369,7 @@ async def test_a_wake_up_decides_a_race_only_when_the_loser_is_as_far_as_it_was(
     assert charged() == ["book b", "undo b", "last"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_new_code_in_a_loser_is_not_run(cluster, client):
     async def loser():
@@ -391,6 +396,7 @@ async def test_a_race_needs_a_run_and_named_coroutines(cluster, client):
     assert happened == []
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_message_that_wins_a_race_which_itself_loses_is_given_back(cluster, client):
     async def program(agent):

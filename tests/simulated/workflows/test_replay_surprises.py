@@ -71,6 +71,7 @@ async def closing(agent):
         await note("slept")
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_cleanup_step_that_raises_a_cancel_is_not_repeated(cluster, client):
     await cancel_when_suspended(client, closing)

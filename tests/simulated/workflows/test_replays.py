@@ -119,6 +119,7 @@ async def test_run_returns_to_its_caller_while_a_question_that_was_only_looked_a
     assert (happened, pitfalls(caplog)) == (["sandbox started", "deployed", "sandbox removed"], [])
 
 
+@pytest.mark.slow
 @simulated()
 async def test_cleanup_after_a_real_timeout_of_a_question_is_warned_about(cluster, client, caplog):
     with pytest.raises(TimeoutError):
@@ -148,6 +149,7 @@ async def failing_by_name(agent):
         return "handled"
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_named_step_raises_its_own_error_again(cluster, client):
     assert await client.agent("a").run(failing_by_name) == "handled"
@@ -171,6 +173,7 @@ async def merging(agent):
     await agent.save({"kept": 1}, merge=True)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_save_that_is_skipped_is_still_the_base_of_the_next_merge(cluster, client):
     await client.agent("a").run(merging)

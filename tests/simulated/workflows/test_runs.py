@@ -48,6 +48,7 @@ async def test_a_run_is_stored_before_any_worker_exists(cluster, client):
     assert not (await client.agent("a").describe_lease()).is_held
 
 
+@pytest.mark.slow
 @simulated()
 async def test_the_same_id_is_the_same_run(cluster, client):
     agent = client.agent("a")
@@ -352,6 +353,7 @@ async def test_a_new_version_of_the_code_continues_the_runs_of_the_old_one(clust
     assert happened == ["kept", "added"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_run_continues_an_unended_run_and_retries_a_failed_one(cluster, client):
     agent = client.agent("a")
@@ -384,6 +386,7 @@ async def test_arguments_and_results_keep_their_types_at_any_size(cluster, clien
         await client.agent("a").start(typed)
 
 
+@pytest.mark.slow
 @simulated(payload_grace_s=60, runs_kept_s=3600, run_output_kept_s=600)
 async def test_an_ended_run_is_kept_with_its_payloads_for_a_time(cluster, client):
     run = await client.agent("a").start(typed, Page(1, "x" * 300_000), id="big")
@@ -417,6 +420,7 @@ async def test_runs_are_listed_newest_first_across_pages(cluster, client, monkey
         await listed(status="finished")
 
 
+@pytest.mark.slow
 @simulated()
 async def test_deleting_an_agent_deletes_its_runs_and_a_copy_gets_none(cluster, client):
     agent = client.agent("a")

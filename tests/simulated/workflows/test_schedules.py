@@ -36,6 +36,7 @@ async def test_each_time_starts_one_run_on_any_number_of_workers(cluster, client
     assert (await agent.get_run(listed.last_run).info()).schedule == "hourly"
 
 
+@pytest.mark.slow
 @simulated()
 async def test_missed_times_fire_once_also_if_the_schedule_is_set_again(cluster, client):
     agent = client.agent("a")

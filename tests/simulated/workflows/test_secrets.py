@@ -104,6 +104,7 @@ async def receive_both(agent, given):
     happened.extend([given, await agent.receive()])
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_secret_that_is_passed_on_purpose_arrives(cluster, client):
     async with cluster.connect(**CLIENTS["with sources"]) as back, back.worker(receive_both):

@@ -51,6 +51,7 @@ async def test_cancelled_waits_free_their_places_and_further_ones_try_again(clus
     assert called["FollowRun"] > 3
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_reader_that_stops_reading_delays_nobody_and_loses_nothing(cluster, client):
     run = await client.agent("a").start(count, 5)
@@ -60,6 +61,7 @@ async def test_a_reader_that_stops_reading_delays_nobody_and_loses_nothing(clust
         assert [event.value async for event in slow] == [1, 2, 3, 4, "done"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_an_idle_wait_causes_no_messages(cluster, client, called):
     run = await client.agent("a").start(count, 1, at=86400)
@@ -97,6 +99,7 @@ async def busy(agent):
         await work(number)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_run_learns_of_a_pause_without_asking(cluster, client, called):
     async with client.worker(busy):

@@ -33,6 +33,7 @@ async def test_the_task_is_restarted(cluster, client, name, caplog):
     assert name in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_arrived", [False, True])
 @simulated()
 async def test_output_on_its_way_is_stored_once(cluster, client, has_arrived, monkeypatch, caplog):
@@ -77,6 +78,7 @@ async def test_a_run_whose_lease_is_no_longer_watched_is_recovered(cluster, clie
     assert caplog.text.count("other code cancelled a task of run") == 1
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_call_survives_a_cancel_of_the_task_that_connects(cluster, client):
     async with cluster.connect() as fresh:

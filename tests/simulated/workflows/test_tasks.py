@@ -218,6 +218,7 @@ async def reading_and_working(agent):
     await agent.sleep(60)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_kept_read_returns_in_its_first_order_though_it_is_fetched_again(cluster, client):
     await client.agent("a").run(reading_and_working)
@@ -263,6 +264,7 @@ async def with_a_named_step(agent):
     await agent.append(ops.increment("/n", 1))
 
 
+@pytest.mark.slow
 @simulated()
 async def test_calls_in_the_effect_of_a_named_step_do_not_count_as_the_workflows_own(cluster, client):
     async with client.worker(with_a_named_step):

@@ -86,6 +86,7 @@ async def test_a_save_that_was_interrupted_is_applied_once(cluster, client, monk
     assert sum(b"90" in each.value_json for each in operations) == 1
 
 
+@pytest.mark.slow
 @simulated()
 async def test_saving_an_upcast_state_unchanged_appends_nothing(cluster, client):
     await new_account(client)

@@ -47,6 +47,7 @@ async def counting_down(agent):
     await agent.sleep(60 / happened.count("executed"))  # as code does that computes the time that is left
 
 
+@pytest.mark.slow
 @simulated()
 async def test_the_time_of_a_sleep_is_that_of_its_first_execution(cluster, client):
     began_s = cluster.now_s
@@ -117,6 +118,7 @@ async def impatient(agent):
     return [await agent.receive(timeout_s=0), await agent.receive(timeout_s=3600), await agent.receive()]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_receive_that_found_nothing_finds_nothing_in_later_executions(cluster, client):
     async with client.worker(impatient):
@@ -244,6 +246,7 @@ async def test_an_answer_does_not_count_for_another_question_with_the_same_id(cl
         assert await run.result(timeout_s=60) is False
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_withdrawn_question_fails_its_run_and_a_cancel_withdraws_it(cluster, client):
     async with client.worker(approval):
@@ -349,6 +352,7 @@ async def test_a_cancel_comes_at_the_same_call_in_each_execution(cluster, client
     assert happened == ["flight", "hotel", "undo flight", "undo hotel"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_cancel_reaches_children_and_running_steps(cluster, client):
     async with client.worker(parent, child, concurrency=2):

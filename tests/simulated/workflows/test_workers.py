@@ -72,6 +72,7 @@ async def test_the_stream_of_a_run_that_has_lost_its_last_worker_says_that_it_fa
     assert await live == [("value", "last words"), ("end", "failed")]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_worker_stops_when_its_client_is_closed_and_its_run_continues_elsewhere(cluster, client):
     run = await client.agent("a").start(job, "a")

@@ -96,6 +96,7 @@ INVALID = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.parametrize("case", INVALID)
 async def test_an_invalid_token_is_refused_despite_a_certificate(file, case):

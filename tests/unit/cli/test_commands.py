@@ -228,6 +228,7 @@ async def test_status_without_a_leader_ends_with_3() -> None:
     assert ended.json()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("other", "code"),
     [

@@ -123,6 +123,7 @@ def test_a_list_fits_into_one_mutation():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_values_that_cannot_be_stored_are_refused():
     endless = []
     endless.append(endless)

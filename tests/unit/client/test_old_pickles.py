@@ -15,6 +15,7 @@ from tallystick import Mutation
 VALUES = pickle.loads(zlib.decompress(Path(__file__).with_name("values_of_0_1_0.pickle.z").read_bytes()))  # noqa: S301
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(VALUES))
 def test_values_of_the_released_version_are_read(name: str) -> None:
     value = pickle.loads(VALUES[name])  # noqa: S301

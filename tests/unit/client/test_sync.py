@@ -223,6 +223,7 @@ def test_closing_an_iterator_ends_the_thread_that_waits_in_it(cluster: Cluster) 
         assert list(events) == []
 
 
+@pytest.mark.slow
 def test_an_iterator_that_is_dropped_cancels_its_call(cluster: Cluster) -> None:
     started = cluster.start()
     with sync.connect(started[0].endpoint, namespace="demo") as client:
@@ -234,6 +235,7 @@ def test_an_iterator_that_is_dropped_cancels_its_call(cluster: Cluster) -> None:
         cluster.until(started[0], lambda: started[0].waiting == 0)
 
 
+@pytest.mark.slow
 def test_a_client_that_is_dropped_ends_its_thread() -> None:
     before = set(threading.enumerate())
     client = sync.connect("127.0.0.1:1", namespace="demo")

@@ -36,6 +36,7 @@ class BytecodeWithoutHandlers(dis.Bytecode):
     exception_entries = property(lambda _: [], lambda *_: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "value", "said"),
     [

@@ -173,6 +173,7 @@ BESIDE: list[JsonObject] = [
 INSTANCES: list[JsonValue] = [None, True, 0, 1.5, 7, "", "{", [], [1, 1], ["x", 2], {}, {"a": "x", "b": 1}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keyword", KEYWORDS)
 def test_no_keyword_that_the_validator_knows_is_passed_over(keyword: str) -> None:
     """A keyword that refuses a value is no compatible addition, whichever draft it comes from."""

@@ -176,6 +176,7 @@ def test_insertions_are_readable_from_a_document_that_has_them_already() -> None
     assert [(change.path, change.new) for each in found for change in each.changes] == [("/t/3", " new"), ("/m/k", 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_random_edits_insert_and_remove_exactly_what_their_author_did(seed: int) -> None:
     rng, ann = random.Random(seed), Desk()

@@ -284,6 +284,7 @@ async def test_a_failed_transaction_undoes_only_its_own_task_s_edits() -> None:
     assert content(desk) == {"steps": {"s0": "before"}, "payments": {"inv-7": "paid"}, "log": "payer"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 async def test_of_transactions_that_run_at_once_the_successful_ones_stay(seed: int) -> None:
     rng, desk = Random(seed), Desk()

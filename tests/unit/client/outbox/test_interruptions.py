@@ -476,6 +476,7 @@ class Full:
         monkeypatch.setattr(OutboxStorage, name, checked)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("auto_offline", [True, False])
 @pytest.mark.parametrize("k", range(4))
 async def test_on_a_full_disk_what_was_told_is_so(

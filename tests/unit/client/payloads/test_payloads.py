@@ -105,6 +105,7 @@ async def test_equal_chunks_of_one_payload_travel_once(monkeypatch: pytest.Monke
         assert await client.payloads.get(ref) == bytes(3_000_000)
 
 
+@pytest.mark.slow
 async def test_requests_stay_below_the_limits_and_few_are_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upload, "BATCH_BYTES", 200_000)
     content = random.Random(4).randbytes(6_000_000)

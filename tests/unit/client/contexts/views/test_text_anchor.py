@@ -61,6 +61,7 @@ def test_an_anchor_follows_the_character_before_it(seed: int, words: list[str]) 
             desks[0].replica.replace(WRITER + 100, [content])
 
 
+@pytest.mark.slow
 def test_what_two_agents_insert_piece_by_piece_is_not_mixed() -> None:
     for seed in range(30):
         rng, desks, heard = Random(seed), [Desk(WRITER + number) for number in range(2)], {}
