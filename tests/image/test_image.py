@@ -1,4 +1,4 @@
-"""Builds the image with buildah from the files of `download-inputs`, and runs a node in it."""
+"""Builds the images with buildah from the files of `download-inputs`, and runs a node and a worker in them."""
 
 from __future__ import annotations
 
@@ -25,6 +25,29 @@ tallystick context create "$0"
 tallystick backup /var/backups/tallystick
 tallystick context list
 """
+_USE_A_WORKER: Final = """
+tallystick serve --node-id a --client-address 127.15.0.1:7420 --peer-address 127.15.0.1:7421 >&2 &
+node=$!
+export TALLYSTICK_ENDPOINTS=127.15.0.1:7420 TALLYSTICK_TIMEOUT=120
+tallystick work flows >&2 &
+trap 'set +e; kill $!; wait $!; kill $node; wait $node' EXIT
+python -c '
+import tallystick.sync
+with tallystick.sync.connect(timeout_s=120) as client:
+    print(client.agent("a").start("describe").result(timeout_s=120))
+'
+"""
+_FLOWS: Final = """
+import os
+
+import hatchling
+import tallystick
+
+
+@tallystick.workflow
+def describe(agent):
+    return f"{os.getuid()} has {hatchling.__name__}"
+"""
 
 
 @pytest.fixture(scope="module")
@@ -48,8 +71,8 @@ def buildah(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Buildah]:
     shutil.rmtree(folder)
 
 
-def shell(buildah: Buildah, script: str, *arguments: str) -> str:
-    return buildah("run", "--isolation=chroot", "node", "--", "sh", "-ec", script, *arguments)
+def shell(buildah: Buildah, script: str, *arguments: str, container: str = "node") -> str:
+    return buildah("run", "--isolation=chroot", container, "--", "sh", "-ec", script, *arguments)
 
 
 def test_it_serves_as_a_user_and_has_no_compiler_or_sources(buildah: Buildah) -> None:
@@ -67,3 +90,16 @@ def test_a_node_keeps_its_data_and_writes_only_to_volumes(buildah: Buildah) -> N
     written = subprocess.check_output(["find", root, "-uid", "10001", "-printf", "/%P\n"], text=True).splitlines()
     assert "/var/lib/tallystick/state.db" in written
     assert [path for path in written if not path.startswith(("/var/lib/tallystick", "/var/backups/tallystick"))] == []
+
+
+def test_a_worker_runs_a_project_with_its_requirements_as_a_user(buildah: Buildah, tmp_path: Path) -> None:
+    shutil.copytree(INPUTS / "wheels", tmp_path / "wheels")
+    # The node's image lacks hatchling, and the inputs have it.
+    (tmp_path / "requirements.txt").write_text("--no-index\n--find-links wheels\nhatchling\n")
+    (tmp_path / "flows.py").write_text(_FLOWS)
+    (tmp_path / "flows.py").chmod(0o600)
+    buildah("tag", "localhost/tallystick", "localhost/tallystick:local")
+    dockerfile = ROOT / "deploy" / "worker.Dockerfile"
+    buildah("build", "--isolation=chroot", "--pull-never", "-f", dockerfile, "-t", "tallystick-worker", tmp_path)
+    buildah("from", "--name=worker", "--pull-never", "localhost/tallystick-worker")
+    assert shell(buildah, _USE_A_WORKER, container="worker") == "10001 has hatchling\n"
