@@ -6,6 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 import tallystick
+from tallystick._model.question_names import id_of_hold
 from tallystick_node.console.paths import overview_path, runs_path
 from tests.console.harness import HOSTILE, Console, Tab
 from tests.console.test_actions import button
@@ -107,3 +108,13 @@ def test_a_retry_leaves_out_a_child_whose_error_was_handled(tab, client, failed)
     assert [run.agent for run in client.runs(status="failed")] == ["child"]
     tile(page, "Backlog").click()
     expect(region(page, "Matching runs")).to_contain_text("also counts due schedules")
+
+
+@pytest.mark.long
+def test_the_decisions_about_held_runs_neither_count_as_questions_nor_hide_them(tab, client, failed):
+    for question_id in (*(id_of_hold("a" * 32, str(number)) for number in range(12)), "real"):
+        with pytest.raises(TimeoutError):
+            client.agent("a").ask("Sure?", id=question_id, timeout_s=0)
+    page = tab.open(overview_path(client.namespace))
+    expect(tile(page, "Questions")).to_contain_text("Questions1the oldest")
+    expect(region(page, "Open questions").get_by_text("Sure?")).to_have_count(11)

@@ -25,6 +25,7 @@ from tallystick import (
     Role,
     Unavailable,
 )
+from tallystick._model.question_names import is_hold
 from tallystick.errors import REASONS
 from tallystick_node.console import limits, paths
 from tallystick_node.console.actions import answer_button
@@ -146,6 +147,16 @@ def _draw_others(names: list[str], *, has_more: bool) -> None:
             link(name, paths.overview_path(name))
 
 
+async def _oldest_questions(client: Client) -> tuple[list[Question], bool]:
+    """Return the oldest questions and whether there are more. It reads past holds, which would hide the others."""
+    limit = limits.QUESTIONS
+    while True:
+        found, has_more = await first_items(client.questions(limit=limit + 1), limit)
+        if not has_more or limit >= limits.COUNTED_RUNS or not all(is_hold(each.id) for each in found):
+            return found, has_more
+        limit *= 10
+
+
 class _QuestionsCard:
     """The oldest open questions, each with its button."""
 
@@ -159,8 +170,10 @@ class _QuestionsCard:
             self._remark = muted("Loading…").classes("ts-remark")
 
     async def _read(self) -> None:
-        oldest = self._view.client.questions(limit=limits.QUESTIONS + 1)
-        questions, has_more = await first_items(oldest, limits.QUESTIONS)
+        found, has_unread = await _oldest_questions(self._view.client)
+        asked = [each for each in found if not is_hold(each.id)]  # Held runs have a tile of their own.
+        questions = list({each.key: each for each in found[: limits.QUESTIONS] + asked[: limits.QUESTIONS]}.values())
+        has_more = has_unread or len(questions) < len(found)
         self._rows.show({question.key: question for question in questions})
         self._ages = {question.key: self._ages[question.key] for question in questions}
         for question in questions:
@@ -171,8 +184,8 @@ class _QuestionsCard:
             else "No agent waits for an answer."
         )
         self._remark.visible = has_more or not questions
-        remark = f"the oldest asked {ago(questions[0].asked)}" if questions else "waiting for an answer"
-        self._tile.show(len(questions), remark, "warn", has_more=has_more)
+        remark = f"the oldest asked {ago(asked[0].asked)}" if asked else "waiting for an answer"
+        self._tile.show(len(asked), remark, "warn", has_more=has_unread)
         self._card.classes(**{"add" if questions else "remove": "ts-asks"})
 
     def _draw(self, question: Question) -> None:
