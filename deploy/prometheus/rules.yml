@@ -129,7 +129,7 @@ groups:
       - alert: TallystickNoWorker
         expr: >-
           max by (job, namespace, workflow) (tallystick_ready_runs and on (job, instance) tallystick_is_leader == 1) > 0
-          and sum by (job, namespace, workflow) (tallystick_workers) == 0
+          and sum by (job, namespace, workflow) (tallystick_eligible_workers) == 0
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -243,10 +243,10 @@ tests:
       - {series: 'tallystick_ready_runs{instance="a", namespace="n", workflow="busy"}', values: '9x20'}
       - {series: 'tallystick_ready_runs{instance="a", namespace="n", workflow="idle"}', values: '0x20'}
       - {series: 'tallystick_ready_runs{instance="a", namespace="n", workflow="lonely"}', values: '1x20'}
-      - {series: 'tallystick_workers{instance="a", namespace="n", workflow="busy"}', values: '0x20'}
-      - {series: 'tallystick_workers{instance="b", namespace="n", workflow="busy"}', values: '1x20'}
-      - {series: 'tallystick_workers{instance="a", namespace="n", workflow="idle"}', values: '0x20'}
-      - {series: 'tallystick_workers{instance="a", namespace="n", workflow="lonely"}', values: '0x20'}
+      - {series: 'tallystick_eligible_workers{instance="a", namespace="n", workflow="busy"}', values: '0x20'}
+      - {series: 'tallystick_eligible_workers{instance="b", namespace="n", workflow="busy"}', values: '1x20'}
+      - {series: 'tallystick_eligible_workers{instance="a", namespace="n", workflow="idle"}', values: '0x20'}
+      - {series: 'tallystick_eligible_workers{instance="a", namespace="n", workflow="lonely"}', values: '0x20'}
     alert_rule_test:
       - alertname: TallystickBacklogOld
         eval_time: 20m

@@ -13,7 +13,7 @@ from tallystick_node.api import calls
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers
 from tallystick_node.core import checks
-from tallystick_node.peers.workers import LiveWorkers
+from tallystick_node.peers.workers import LiveWorkers, serves
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.versions import Since
@@ -78,6 +78,5 @@ class FleetMethods(calls.StoreServicer):
 def _takers(workers: Sequence[pb.WorkerInfo] | None, workflow: str, agent: str) -> pb.Takers.ValueType:
     if workers is None:
         return pb.TAKERS_UNSPECIFIED
-    fitting = (each.work for each in workers if workflow in each.work.workflows)
-    exist = any(agent == work.agent if work.agent else agent.startswith(work.prefix) for work in fitting)
+    exist = any(workflow in each.work.workflows and serves(each, agent) for each in workers)
     return pb.TAKERS_SOME if exist else pb.TAKERS_NONE

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
@@ -20,6 +20,11 @@ from tallystick_node.peers.refusals import PeerRefusedError
 
 _METHOD: Final = "ListWorkers"
 _ASK_S: Final = 1.0
+
+
+def serves(worker: WorkerInfo, agent: str) -> bool:
+    """Return whether a worker takes runs of an agent."""
+    return agent == worker.work.agent if worker.work.agent else agent.startswith(worker.work.prefix)
 
 
 class LiveWorkers:
@@ -40,9 +45,10 @@ class LiveWorkers:
         finally:
             self._own.pop(stream, None)
 
-    def count_own(self) -> Counter[tuple[str, str]]:
-        """Count the workers that are connected to this node, by namespace and workflow."""
-        return Counter((each.work.namespace, name) for each in self._own.values() for name in each.work.workflows)
+    def count_own(self, agents: Mapping[tuple[str, str], str]) -> Counter[tuple[str, str]]:
+        """Count this node's workers by namespace and workflow. Where `agents` names an agent, they must serve it."""
+        offers = ((each, (each.work.namespace, name)) for each in self._own.values() for name in each.work.workflows)
+        return Counter(name for worker, name in offers if name not in agents or serves(worker, agents[name]))
 
     async def of_cluster(self, namespace: str) -> list[WorkerInfo]:
         """Return the workers of a namespace by name. Those of a node that is cut off move to another by themselves.

@@ -21,7 +21,7 @@ async def workflow_metrics(log: ReplicatedLog, reads: StateQueries, workers: Liv
         running = await log.read_in_steps(reads.run_figures.running())
     except TallystickError:  # The database can't be read, and the other metrics are needed all the more.
         return []
-    connected, ends, labels = workers.count_own(), reads.workflows.ends, ["namespace", "workflow"]
+    connected, ends, labels = workers.count_own({}), reads.workflows.ends, ["namespace", "workflow"]
     names = list({**backlogs, **running, **connected, **ends})[:COUNTED_WORKFLOWS]
 
     def gauge(metric: str, help_text: str, values: Mapping[tuple[str, str], float]) -> Metric:
@@ -36,10 +36,12 @@ async def workflow_metrics(log: ReplicatedLog, reads: StateQueries, workers: Liv
             ended.add_metric([*name, status.name.lower()], ends[name][status] if name in ends else 0)
     ready = {name: each.ready for name, each in backlogs.items()}
     ages_s = {name: each.age_ms / 1000 for name, each in backlogs.items()}
+    eligible = workers.count_own({name: each.agent for name, each in backlogs.items() if each.ready})
     return [
         gauge("ready_runs", "Runs and due schedules that only lack a worker", ready),
         gauge("oldest_ready_run_seconds", "Time since the oldest ready run became due; 0: none", ages_s),
         gauge("running_runs", "Runs that are being executed", running),
         gauge("workers", "Workers that are connected to this node", connected),
+        gauge("eligible_workers", "Workers of this node whose prefix fits the oldest ready run, if any", eligible),
         ended,
     ]

@@ -90,7 +90,7 @@ async def test_the_backlog_has_only_what_a_further_worker_could_take(cluster, cl
             await has_status(await client.agent(how).start(chore, how), status)
         await client.agent("reminder").start(chore, at=timedelta(days=7))
         await client.agent("sleeps").start(chore)
-        idle = {"ready_runs": 0, "oldest_ready_run_seconds": 0, "running_runs": 1, "workers": 1}
+        idle = {"ready_runs": 0, "oldest_ready_run_seconds": 0, "running_runs": 1, "workers": 1, "eligible_workers": 1}
         assert await metrics_of(cluster, "chore") == {**idle, "done": 1, "failed": 1, "cancelled": 0}
     for number in range(5):
         await client.agent(f"new-{number}").start("report")
@@ -101,6 +101,17 @@ async def test_the_backlog_has_only_what_a_further_worker_could_take(cluster, cl
     found = await metrics_of(cluster, "report")
     assert (found["ready_runs"], found["workers"]) == (7, 0)
     assert 100 <= found["oldest_ready_run_seconds"] < 102
+
+
+@simulated()
+async def test_a_worker_with_another_prefix_is_not_eligible(cluster, client):
+    async with client.worker(chore, concurrency=1, prefix="eu/", grace_s=0):
+        await has_status(await client.agent("eu/1").start(chore, "toils"), "running")
+        for agent, eligible in (("eu/2", 1), ("us/1", 0)):
+            run = await client.agent(agent).start(chore)
+            found = await metrics_of(cluster, "chore")
+            assert (found["ready_runs"], found["workers"], found["eligible_workers"]) == (1, 1, eligible)
+            await run.cancel()
 
 
 @simulated()
