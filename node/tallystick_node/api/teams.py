@@ -100,10 +100,9 @@ class TeamServicer(calls.StoreServicer, team_pb2_grpc.TeamServiceServicer):
         if not self._log.knows_time:
             raise Unavailable("the clocks of the nodes disagree, so the ages of agents are unknown; correct the clocks")
         before = request.before_unix_ms or max(1, self._log.unix_ms() - request.idle_ms)
-        found = self._log.read_or_stop(
+        found, next_after = self._log.read_or_stop(
             lambda: self._reads.idle_agents(request.namespace, request.prefix, request.after, before, _IDLE_PAGE)
         )
-        next_after = max(found) if len(found) == _IDLE_PAGE else ""
         return team_pb2.FindIdleAgentsResponse(
             header=self._headers.make(), agents=found, before_unix_ms=before, next_after=next_after
         )

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import tarfile
+from contextlib import closing
+from pathlib import Path
+
 import pytest
 
 from tallystick import ops, workflow
@@ -10,7 +14,8 @@ from tallystick_node.api import teams
 from tallystick_node.cli.agent import idle
 from tallystick_node.cli.errors import ExitCode
 from tallystick_node.consensus.replica import Replica
-from tallystick_node.core import limits
+from tallystick_node.core import idle_agents, limits
+from tallystick_node.storage.state.database import Database
 from tallystick_node.versions import Since
 from tests.simulated.cli import test_cli_workflows
 from tests.simulated.cli.test_cli_workflows import records
@@ -96,6 +101,21 @@ async def test_the_agents_of_an_integration_stay_whatever_its_prefix(cluster, cl
     await cluster.sleep(21)
     assert "kept 2 agents because of the prefix" in (await says(cluster, *DELETE, "--yes")).out
     assert await names_in(client) == {"c/own-older", "c/own-newer"}
+
+
+@pytest.mark.parametrize(("release", "store"), [("v0_2", "frameworks"), ("v0_3", "langgraph")])
+def test_the_agents_of_released_integrations_stay_without_a_known_prefix(release, store, tmp_path, monkeypatch):
+    prefixes = idle_agents.MANAGED_PREFIXES
+    monkeypatch.setattr(idle_agents, "MANAGED_PREFIXES", ())
+    with tarfile.open(Path(__file__).parents[2] / "released" / release / "data.tar.gz") as archive:
+        (tmp_path / "state.db").write_bytes(archive.extractfile(f"{store}/store/data/state.db").read())
+    reasons, after = {}, None
+    with closing(Database.open(tmp_path / "state.db")) as database:
+        while after != "":
+            found, after = database.reads.idle_agents("default", "", after or "", 2**62, 10)
+            reasons |= found
+    assert "the layout of an integration" in reasons.values()
+    assert [name for name, reason in reasons.items() if name.startswith(prefixes) and not reason] == []
 
 
 @workflow

@@ -9,7 +9,6 @@ from typing import Final
 import click
 
 from tallystick._model.log import Consistency
-from tallystick._model.names import MANAGED_PREFIXES
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._shared.calls import ClientCalls, calls_of
 from tallystick.teams.deletion import forget_deleted
@@ -74,7 +73,7 @@ class _Search:
                     timeout_s=None,
                 )
             request.before_unix_ms, request.after = page.before_unix_ms, page.next_after
-            reasons = {name: self._why_skipped(name) or reason for name, reason in page.agents.items()}
+            reasons = {name: "--skip" if name.startswith(self._skipped) else why for name, why in page.agents.items()}
             self.kept.update(filter(None, reasons.values()))
             yield sorted(name for name, reason in reasons.items() if not reason)
             if not page.next_after:
@@ -100,9 +99,3 @@ class _Search:
             left = [name for name in left if answer.more and name > answer.deleted[-1]]
         self.kept["recent use"] += len(names) - count
         return count
-
-    def _why_skipped(self, name: str) -> str:
-        if name.startswith(self._skipped):
-            return "--skip"
-        is_managed = any(f"/{prefix}" in f"/{name}" for prefix in MANAGED_PREFIXES)  # It may follow a tenant's name.
-        return "the prefix of an integration or of claims" if is_managed else ""

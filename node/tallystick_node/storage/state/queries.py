@@ -184,10 +184,17 @@ class StateQueries:
         self.run_figures = RunFigures(sql, tables.workflows)
         self.timelines = TimelineQueries(sql, self.leases)
 
-    def idle_agents(self, namespace: str, prefix: str, after: str, before_unix_ms: int, limit: int) -> dict[str, str]:
-        """Return the next agents with a prefix, each with what keeps it, or with "" if it is idle."""
-        logs = self._tables.agent_deletions.matching(namespace, prefix, after, QUESTIONS, limit)
-        return {log.target.agent: why_kept(self._tables, log.target, before_unix_ms) for log in logs}
+    def idle_agents(
+        self, namespace: str, prefix: str, after: str, before_unix_ms: int, limit: int
+    ) -> tuple[dict[str, str], str]:
+        """Return the next agents with a prefix, each with what keeps it or "", and the `after` of a further page."""
+        found, size_bytes = {}, 0
+        for log in self._tables.agent_deletions.matching(namespace, prefix, after, QUESTIONS, limit):
+            found[log.target.agent] = why_kept(self._tables, log.target, before_unix_ms)
+            size_bytes += log.state_bytes  # The check may have to rebuild the state.
+            if len(found) == limit or size_bytes >= storage_limits.REBUILT_AT_ONCE_BYTES:
+                return found, log.target.agent
+        return found, ""
 
     def drop_states(self) -> None:
         """Drop the cached states of earlier points."""
