@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import functools
 import logging
-import sys
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any, Final
 
+from tallystick._frameworks import graph_task
 from tallystick._model.digests import digest_of
 from tallystick._model.json import encode
 from tallystick.errors import Invalid
@@ -119,14 +118,12 @@ def closures_may_swap(label: str) -> None:
 
 def check_effect_in_graph(label: str) -> None:
     """Warn if a step with `effect_key` is called in a LangGraph graph, which has a thread if it has a checkpointer."""
-    if (runtime := sys.modules.get("langgraph.runtime")) is not None:
-        with suppress(RuntimeError, LookupError, AttributeError):  # The caller is no node.
-            if runtime.get_runtime().execution_info.thread_id is not None:
-                warn_once(
-                    f"step {label} is called in a graph with a checkpointer. When the graph continues, it skips its "
-                    "finished nodes, so this call can get the result of an earlier equal one and have no effect. Run "
-                    "the graph with run_graph of tallystick.integrations.langgraph"
-                )
+    if (task := graph_task()) and task.thread_id is not None:
+        warn_once(
+            f"step {label} is called in a graph with a checkpointer. When the graph continues, it skips its "
+            "finished nodes, so this call can get the result of an earlier equal one and have no effect. Run "
+            "the graph with run_graph of tallystick.integrations.langgraph"
+        )
 
 
 def step_changed(label: str, places: Iterable[str]) -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
 
+from tallystick._frameworks import is_signal
 from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
 from tallystick.errors import TallystickError, Unavailable
 from tallystick.runs.http_errors import retry_after_s
@@ -40,20 +41,6 @@ Backoff: TypeAlias = "float | Callable[[int], float]"
 _FINAL: Final = "tallystick_is_final"
 _ORDINARY: Final = "tallystick_is_ordinary"
 _MISTAKES: Final = (TypeError, NameError, AttributeError)
-_SIGNALS: Final = {
-    "pydantic_ai": (
-        "ModelRetry", "ToolFailed", "ApprovalRequired", "CallDeferred", "SkipModelRequest", "RetryModelRequest",
-        "SkipToolValidation", "SkipToolExecution", "UsageLimitExceeded", "UserError",
-    ),
-    "agents": (
-        "MaxTurnsExceeded", "InputGuardrailTripwireTriggered", "OutputGuardrailTripwireTriggered",
-        "ToolInputGuardrailTripwireTriggered", "ToolOutputGuardrailTripwireTriggered",
-    ),
-    "langgraph": ("GraphBubbleUp", "GraphRecursionError"),
-    "langchain": ("ModelCallLimitExceededError", "ToolCallLimitExceededError"),
-    "langchain_core": ("ToolException",),
-}  # fmt: skip
-"""By package, the exceptions with which frameworks steer or end a loop. They are named so that none is imported."""
 
 logger = logging.getLogger(__name__)
 
@@ -133,7 +120,7 @@ class RetryPolicy:
         if (classes := self._classes()) is not None:
             return isinstance(error, classes)
         if not callable(self.retry_on):
-            return not (isinstance(error, _MISTAKES) or _is_signal(error))
+            return not (isinstance(error, _MISTAKES) or is_signal(error))
         answer = self.retry_on(error)
         return answer if isinstance(answer, int | float) else bool(answer)
 
@@ -186,10 +173,6 @@ def exit_as_error(label: str) -> Iterator[None]:
         error = RuntimeError(f"step {label} called sys.exit")
         mark_final(error)
         raise error from exit_
-
-
-def _is_signal(error: Exception) -> bool:
-    return any(kind.__name__ in _SIGNALS.get(kind.__module__.partition(".")[0], ()) for kind in type(error).__mro__)
 
 
 def _is_seconds(value: object) -> bool:

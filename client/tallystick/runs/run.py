@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Final, cast
 from weakref import WeakSet
@@ -306,7 +306,11 @@ class Run:
     ) -> JSON:
         """Ask a person, or return the answer if there is one."""
         self.check_running()
-        return await self.asking.ask(scope.caller(), value, response_schema, timeout_s, question_id)
+        with ExitStack() as stack:
+            for timer in filter(None, [each.timer for each in scope.chain]):
+                timer.stop()
+                stack.callback(timer.restart)
+            return await self.asking.ask(scope.caller(), value, response_schema, timeout_s, question_id)
 
     # Checks of the code
 

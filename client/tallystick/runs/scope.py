@@ -9,12 +9,13 @@ import math
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from tallystick._frameworks import framework_context
 from tallystick._inspection.stacks import call_site
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -30,6 +31,7 @@ from tallystick.runs.shapes import made_defaults
 if TYPE_CHECKING:
     from tallystick.runs.run import Run
     from tallystick.runs.stored_calls import StoredCall
+    from tallystick.runs.tool_timer import ToolTimer
 
 _DONE_ANSWERS: Final = 5
 """A task keeps the last answer of `done()` for at most this many functions."""
@@ -54,7 +56,7 @@ class Scope:
     Attributes:
         inside: name of the step that the code belongs to; "" for the run itself.
         id: the digest of that name.
-        context: the context variables as they were when it began.
+        context: the context variables as they were when its step began, if the program uses an agent framework.
         asked: the digests of the names of the calls that were made in it, at any depth.
         unasked: by label, the stored calls that it may yet ask for.
         after_done: the callers of its step and of those around it that had asked `done()`, the outermost first.
@@ -69,16 +71,18 @@ class Scope:
         open_calls: the number of calls in progress in such a tool.
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
+        timer: that of such a tool, if it has a time limit.
     """
 
     blocking_agent: Callable[[], object] | None = None
+    timer: ToolTimer | None = None
 
     def __init__(self, run: Run, inside: str = "", caller: Caller | None = None, *, has_state: bool = False) -> None:
         self.run: Final = run
         self.inside: Final = inside
         self.id: Final = inside and digest_of(inside)
         self._outer: Final[tuple[Scope, ...]] = caller.scope.chain if caller else ()
-        self.context: Final = copy_context()
+        self.context: Final = framework_context() if inside else None
         self.asked: Final[set[str]] = set()
         self.unasked: Final[dict[str, list[StoredCall]]] = {}
         self.after_done: tuple[Caller, ...] = caller.scope.after_done + (caller,) * bool(caller.asked) if caller else ()

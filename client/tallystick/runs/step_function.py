@@ -242,6 +242,10 @@ class StepCall:
         bound, timeout_s = self.bound(filled), self.step.retry.timeout_s
         try:
             async with asyncio.timeout(timeout_s) as limit:
+                if timeout_s and self.step.is_tool:
+                    from tallystick.runs.tool_timer import ToolTimer
+
+                    scope.timer = ToolTimer(timeout_s, limit.reschedule)
                 with renewed_for(timeout_s), scope.entered(), self._watching_changes(), Unfreezing():
                     with EndingForks() if scope.run.workflow else nullcontext():
                         result = self.step.body(*bound.args, **bound.kwargs)

@@ -6,14 +6,20 @@ import hashlib
 from datetime import datetime
 from typing import Any, Final
 
+from tallystick._frameworks import is_in_new_agent
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid
 from tallystick.runs.current import FRAMEWORK_LOOPS
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope
-from tallystick.runs.shared_keys import check_key_is_own
 from tallystick.workflows.execution import execution_of
 
 _KEY_CHARS: Final = 32
+_SHARED_KEY: Final = (
+    "an agent reads the effect_key of the step or tool that runs it, so its effects would share one key. Give "
+    "the agent its own TallystickDurability(), or call it with run_agent or run_graph. In a hook or an output "
+    "function, put the effect into a step"
+)
 
 
 class CurrentRun:
@@ -66,8 +72,9 @@ class CurrentRun:
         scope = self._scope
         if not scope.inside and FRAMEWORK_LOOPS.get():
             raise Invalid("each replay repeats hooks and output functions, so they have no effect_key. Call a step")
-        if scope.effect_key is not None:
-            check_key_is_own(scope)
+        if scope.effect_key is not None and is_in_new_agent(scope.context, counts_graphs=not CURRENT.is_narrowed):
+            warn_once(_SHARED_KEY)  # The agent may show the error only to its model.
+            raise Invalid(_SHARED_KEY, metadata={"loop": ""})
         if scope.effect_key != "":
             return scope.effect_key
         if not scope.run.effect_seed:
