@@ -24,7 +24,7 @@ from tallystick._shared.calls import ClientCalls
 from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick._util.shield import shield
 from tallystick.errors import Invalid, Refused, TallystickError, Unavailable, Undecided
-from tallystick.runs.limit_block import AROUND, BLOCK
+from tallystick.runs.limit_block import AROUND
 from tallystick.runs.log import AgentLog
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import refused_by_older_nodes
@@ -291,10 +291,11 @@ class Permits:
 def _check_outer_rates(permit: Permit) -> None:
     """Calls that a rate has spaced can pile up at an inner limit, and then begin together."""
     for outer in permit.around:
-        if outer.limit.rate and not outer.is_over and outer.name.endswith(BLOCK):
+        if outer.limit.rate and not outer.is_over:
             raise Invalid(
-                f"limit {permit.limit.name!r} is used inside a block of limit {outer.limit.name!r}, so the calls that "
-                "it delays could exceed the block's rate. Give the rate to the inner limit, or leave the block first"
+                f"limit {permit.limit.name!r} is used inside a step or block of limit {outer.limit.name!r}, so the "
+                "calls that it delays could exceed the outer rate. Give the rate to the inner limit, or make the two "
+                "calls one after the other"
             )
 
 

@@ -24,7 +24,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._rpc.for_run import WRITER, Writer
 from tallystick._shared.calls import ClientCalls
-from tallystick.errors import Conflict, NotFound, Reason, Refused, StaleOwner, TallystickError
+from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClaimedLease
 from tallystick.leases.watchdog import WORKFLOW
 from tallystick.leases.write_epoch import PauseGate
@@ -145,6 +145,7 @@ class Execution:
         self.gate: Final = PauseGate()
         self.is_strict: Final = is_strict or workflow.strict
         self.is_free_of_pause: Final = stored.is_free_of_pause
+        self.is_under_budget: Final = stored.is_under_budget
         self.children: Final = FailedChildren(self.store, stored)
         self.claims: Final[list[HeldClaim]] = []
         self.is_end_stored = False
@@ -539,6 +540,17 @@ def current_execution() -> Execution | None:
     """Return the execution that the calling code belongs to, or None."""
     scope = CURRENT.get()
     return None if scope is None or scope.run.has_ended else execution_of(scope)
+
+
+def check_no_budget(workflow: str) -> None:
+    """Refuse to start or schedule a run without a parent if the calling code is under a budget."""
+    scope = CURRENT.get()
+    if scope and (execution := execution_of(scope.run.payer or scope)) and execution.is_under_budget:
+        raise Invalid(
+            f"run {execution.id!r} is under a budget, which {workflow} would escape, since it wouldn't be a child. "
+            "Use start or run in the same namespace and store, from a workflow rather than a plain run",
+            metadata={"field": "budget"},
+        )
 
 
 def execution_of(scope: Scope) -> Execution | None:

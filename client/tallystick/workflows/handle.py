@@ -14,6 +14,7 @@ from tallystick._model.json import JSON, check_text
 from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import with_shape, without_shape
 from tallystick._rpc.call_limits import UNSERVED_S
+from tallystick._rpc.for_run import for_run
 from tallystick._util.must_await import must_await
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, TallystickError, Unavailable
 from tallystick.runs.former_calls import Values
@@ -24,7 +25,7 @@ from tallystick.runs.run import recorded
 from tallystick.v1 import common_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments, without_details
 from tallystick.workflows.budgets import budget_warnings
-from tallystick.workflows.execution import Execution, current_execution
+from tallystick.workflows.execution import Execution, check_no_budget, current_execution
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import (
@@ -319,7 +320,9 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
     execution, given_id = current_execution(), request.id
     if execution is not None and execution.store.is_same(store):
         request.parent.agent, request.parent.id = execution.agent[1], execution.id
-    elif execution is not None:
+    else:
+        check_no_budget(request.workflow)
+    if execution is not None and not request.HasField("parent"):
         warn_once(
             f"a workflow starts {request.workflow} in another namespace or store ({store.namespace}), so that run is "
             "not its child: no cancel or retry reaches it, and its usage isn't added"
@@ -368,6 +371,8 @@ async def schedule(
     budget: bytes,
 ) -> ScheduleInfo:
     """Set a schedule. A run that calls this sets it once, so it doesn't undo later changes."""
+    if not for_run(store.calls, store.namespace):  # Otherwise the node checks this.
+        check_no_budget(workflow)
 
     async def write(_key: str) -> JSON:
         text = await store.values.store(arguments.to_store(), None)

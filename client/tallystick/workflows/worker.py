@@ -27,7 +27,7 @@ from tallystick.runs.scope import outside_runs
 from tallystick.v1 import lease_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.decorator import Workflow
-from tallystick.workflows.execution import UNDER_TEST, Blocking, Execution, current_execution
+from tallystick.workflows.execution import UNDER_TEST, Blocking, Execution, check_no_budget, current_execution
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.hold import BEFORE_RESULTS
 from tallystick.workflows.output import OutputWriter
@@ -437,6 +437,8 @@ async def run_here(
     if (execution := current_execution()) is not None and execution.store.is_same(store):
         execution.check_other_agent(agent)
         request.parent.agent, request.parent.id = execution.agent[1], execution.id
+    else:
+        check_no_budget(workflow.name)
 
     async def run(key: str) -> JSON:
         request.id = (key or store.calls.runtime.new_key())[-20:]

@@ -34,6 +34,15 @@ async def uses_tool(_state):
     return {"messages": [await look_up.ainvoke({}) for _ in range(2)]}
 
 
+@tallystick.step(limit=ONE)
+async def ask_sdk():
+    return "hello"
+
+
+async def uses_sdk(_state):
+    return {"messages": [await ask_sdk(), await MODEL.ainvoke("one")]}
+
+
 def on_thread(_state):
     return {"messages": [MODEL.invoke("one"), MODEL.invoke("two")]}
 
@@ -51,20 +60,20 @@ async def limited_turn(agent, node):
 
 async def test_the_calls_of_a_graph_wait_for_permits(tmp_path):
     async def all_wait():
-        return [each.is_held async for each in client.permits()] == [True, False, False, False]
+        return [each.is_held async for each in client.permits()] == [True] + [False] * len(nodes)
 
     async def hold(agent):
         async with agent.limit(ONE):
             is_held.set()
             await until(all_wait)
 
-    is_held = asyncio.Event()
+    is_held, nodes = asyncio.Event(), ("awaits", "uses_tool", "uses_sdk", "on_thread")
     async with tallystick.connect(tmp_path / "store", timeout_s=60) as client, client.worker(limited_turn):
         holder = asyncio.create_task(client.agent("holder").run(hold))
         await is_held.wait()
-        runs = [await client.agent(node).start(limited_turn, node) for node in ("awaits", "uses_tool", "on_thread")]
+        runs = [await client.agent(node).start(limited_turn, node) for node in nodes]
         await holder
-        assert [await run.result(timeout_s=WITHIN_S) for run in runs] == [["hello", "hello"]] * 3
+        assert [await run.result(timeout_s=WITHIN_S) for run in runs] == [["hello", "hello"]] * len(nodes)
         with pytest.raises(tallystick.Invalid, match="couldn't wait for its limit"):
             await client.agent("blocking").run(limited_turn, "blocks_loop")
 

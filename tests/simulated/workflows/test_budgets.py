@@ -268,3 +268,35 @@ async def test_a_schedule_that_would_escape_a_budget_is_refused(cluster, client)
             await client.agent(f"a{depth}").run(scheduling_a_spender.with_options(budget={"dollars": 1}), depth)
     await client.agent("free").run(scheduling_a_spender.with_options(budget={}), 0)
     assert [each.agent async for each in client.schedules()] == ["free"]
+
+
+ELSEWHERE = {}
+
+
+async def starting_a_spender(agent):
+    await agent.client.agent("grandchild").start(spender)
+
+
+@tallystick.workflow
+async def escaping_its_budget(agent, how):
+    if how == "descendant":
+        await agent.client.agent(f"{agent.name}/child").run(escaping_its_budget, "start")
+    elif how == "plain":
+        await agent.client.agent(f"{agent.name}/child").run(starting_a_spender)
+    elif how == "schedule":
+        await ELSEWHERE["client"].agent(agent.name).schedule("s", spender, cron="@daily")
+    else:
+        await getattr(ELSEWHERE["client"].agent(agent.name), how)(spender, calls=0)
+
+
+@simulated()
+async def test_a_run_that_would_be_no_child_is_refused_under_a_budget(cluster, client, monkeypatch):
+    ways = "start", "run", "schedule", "descendant", "plain"
+    async with cluster.connect(namespace="other") as other:
+        monkeypatch.setitem(ELSEWHERE, "client", other)
+        for how in ways:
+            with pytest.raises(tallystick.Invalid, match="under a budget, which spender would escape"):
+                await client.agent(how).run(escaping_its_budget.with_options(budget={"dollars": 1}), how)
+        assert [each async for each in other.runs()] == [each async for each in other.schedules()] == []
+        for how in ways:
+            await client.agent(f"free/{how}").run(escaping_its_budget, how)

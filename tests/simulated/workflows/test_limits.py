@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -12,6 +13,7 @@ import tallystick
 from tallystick import Conflict, Invalid, Limit, QuotaExceeded, Reason
 from tallystick.integrations._loops import LoopOptions, open_loop
 from tallystick.runs.pitfalls import warn_once
+from tallystick.testing import eventually
 from tallystick.v1 import common_pb2, permit_pb2
 from tallystick.workflows import control
 from tallystick_node.core import limits
@@ -89,6 +91,10 @@ async def results(runs):
 
 def begins():
     return [at for at, change in happened if change == 1]
+
+
+async def has_begun(count):
+    return len(begins()) >= count
 
 
 def gaps():
@@ -581,11 +587,18 @@ async def test_a_late_grant_and_a_step_outside_the_run_get_warnings(cluster, cli
     assert "its limit doesn't apply" in caplog.text
 
 
+@tallystick.step(limit=TOKENS)
+async def rated_around_alone():
+    await alone("in the step")
+
+
 @tallystick.workflow
 async def limited_under_a_rate(agent):
+    with pytest.raises(Invalid, match="could exceed the outer rate"):
+        await rated_around_alone()
     async with agent.limit(TOKENS):
         await agent.sleep(30)
-        with pytest.raises(Invalid, match="could exceed the block's rate"):
+        with pytest.raises(Invalid, match="could exceed the outer rate"):
             await alone("inside")
     await alone("after")
 
@@ -611,3 +624,41 @@ async def test_a_task_belongs_to_the_block_that_starts_it(cluster, client):
     with pytest.raises(Conflict, match="start a background task before or after the block"):
         await client.agent("a").run(limited_in_the_background)
     assert happened == ["before"]
+
+
+DEPLOYED = {}
+
+
+@tallystick.workflow
+async def with_deployed_numbers(agent):
+    async with agent.limit(Limit("deployed", **DEPLOYED)):
+        await busy(20)
+
+
+@tallystick.step
+async def busy(seconds):
+    await request.__wrapped__(None, seconds)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected_gaps"),
+    [
+        ({"concurrency": 1}, {"concurrency": 4}, [0, 0, 0]),
+        ({"concurrency": 3}, {"concurrency": 1}, [20, 20, 20]),
+        ({"rate": 1 / 86400}, {"rate": 1 / 5}, [5, 5, 5]),
+        ({"rate": 1 / 30}, {"rate": 1 / 40}, [40, 40, 40]),
+    ],
+)
+@simulated()
+async def test_waiters_get_the_numbers_of_a_deploy(cluster, client, monkeypatch, old, new, expected_gaps):
+    monkeypatch.setitem(globals(), "DEPLOYED", old)
+    async with client.worker(with_deployed_numbers):
+        for n in range(old.get("concurrency", 1)):
+            await client.agent(f"holder{n}").start(with_deployed_numbers)
+        await eventually(partial(has_begun, old.get("concurrency", 1)), within_s=60, what="all permits are held")
+        runs = [await waiting(client, name, with_deployed_numbers) for name in "abc"]
+    happened.clear()
+    monkeypatch.setitem(globals(), "DEPLOYED", new)
+    async with client.worker(with_deployed_numbers):
+        await results([*runs, await client.agent("new").start(with_deployed_numbers)])
+    assert [round(each) for each in gaps()] == expected_gaps

@@ -86,6 +86,8 @@ async def run_graph(
         input, config, context: As for `graph.ainvoke`. The default `thread_id` is the agent's name.
         key: Distinguishes calls in several tasks. With a key, the default `thread_id` is `AGENT/KEY`.
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
+            Its `limit` counts only the calls of LangChain's models. A node that calls a provider's SDK has to do so
+            in a step with the same limit.
         tool_calls: A step's options for tools, which get one attempt by default.
         price: The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars
             for a call from the model's name and those two counts.

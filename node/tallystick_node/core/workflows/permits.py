@@ -127,13 +127,13 @@ def ask(tables: Tables, command: AskPermit) -> Applied:
     tables.workflows.index_by_workflow()
     permit = _waiter(tables, command, queue, known.number if known else tables.workflows.next_number())
     is_offered = known is not None and known.state is PermitState.OFFERED and not _has_lapsed(known, now)
-    if not (is_offered and known is not None and known.units >= permit.units):
+    if not (is_offered and known is not None and _covers(known, permit)):
         rows.save(permit)
-        _serve(tables, queue, now)
-        rows.changed.discard(queue)
+        _serve(tables, queue, now, permit)
         is_offered = (rows.numbered(permit.number) or permit).state is PermitState.OFFERED
     if is_offered:
         rows.save(permit := permit._replace(state=PermitState.HELD))
+        _serve(tables, queue, now, permit)
         return Applied(PermitResult(permit))
     if _is_circle(tables, permit):
         rows.remove(permit)
@@ -176,7 +176,6 @@ def follow(tables: Tables, applied: Applied, now: int) -> None:
             rows.remove(permit)
     for queue in sorted(rows.changed):
         _serve(tables, queue, now)
-    rows.changed.clear()
 
 
 def _follow_lease(tables: Tables, ended: LeaseEvent, now: int) -> None:
@@ -200,8 +199,8 @@ def _follow_lease(tables: Tables, ended: LeaseEvent, now: int) -> None:
         _wake_circles(tables, _awaited_by(tables, run.number), now)
 
 
-def _serve(tables: Tables, queue: bytes, now: int) -> None:
-    """Make offers to the first waiters, each as its own numbers allow, and store when to do so again."""
+def _serve(tables: Tables, queue: bytes, now: int, latest: Permit | None = None) -> None:
+    """Make offers to the first waiters, and store when to do so again. `latest` has just asked."""
     rows, due = tables.workflows.permits, list[int]()
     times = rows.times(queue) or QueueTimes(queue)
     if (ahead_ms := times.served_unix_ms - now) > limits.PERMIT_CLOCK_AHEAD_MS:
@@ -213,7 +212,7 @@ def _serve(tables: Tables, queue: bytes, now: int) -> None:
         due.append(_lapses_unix_ms(offer))
     due = [each for each in due if each > now] or [now] * (len(offers) == limits.RUNS_WOKEN_AT_ONCE)
     while waiters := rows.in_state(queue, PermitState.WAITING, 1):
-        first = waiters[0]
+        first = latest = _with_numbers_of(tables, waiters[0], latest or waiters[0])
         if first.concurrency and rows.count_given(queue) >= first.concurrency:
             break
         free_unix_us = times.granted_unix_us + _cost_us(times.units, first) if first.interval_ns else 0
@@ -228,6 +227,27 @@ def _serve(tables: Tables, queue: bytes, now: int) -> None:
     if times.kept_until_unix_ms + limits.PERMIT_CLOCK_AHEAD_MS > now:  # The margin saves a busy limit that command.
         due.append(times.kept_until_unix_ms + limits.PERMIT_CLOCK_AHEAD_MS)
     rows.save_times(times._replace(served_unix_ms=now, due_unix_ms=min(due, default=0)))
+    rows.changed.discard(queue)
+
+
+def _with_numbers_of(tables: Tables, waiter: Permit, latest: Permit) -> Permit:
+    """Expect a suspended waiter to return with the latest numbers, as it does after a deploy.
+
+    That only decides when it gets an offer. Its concurrency is never lowered, since it might then get none.
+    """
+    concurrency = latest.concurrency and waiter.concurrency and max(latest.concurrency, waiter.concurrency)
+    changed = waiter._replace(concurrency=concurrency, interval_ns=latest.interval_ns)
+    run = tables.workflows.run_numbered(waiter.run) if changed != waiter else None
+    if run is None or run.status is RunStatus.RUNNING:
+        return waiter
+    tables.workflows.permits.save(changed)
+    return changed
+
+
+def _covers(offer: Permit, asked: Permit) -> bool:
+    """Return whether an offer was made by numbers that are at least as strict as those of the request."""
+    has_room = not asked.concurrency or 0 < offer.concurrency <= asked.concurrency
+    return has_room and offer.units >= asked.units and offer.interval_ns >= asked.interval_ns
 
 
 def _pass_over(tables: Tables, offer: Permit, now: int) -> None:
