@@ -20,6 +20,7 @@ import argparse
 import os
 import subprocess
 import sys
+import threading
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -33,6 +34,9 @@ RELEASED_UNTIL = "2026-12-25"
 AT_ONCE = 2
 TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "psutil", "hypothesis")
 TYPING = ("mypy", "grpc-stubs", "types-protobuf")
+MYPY_CACHE = ROOT / "build" / "integrations" / "mypy-cache"
+"""The environments have most modules in common, and mypy compares their contents, so they take turns with one cache."""
+MYPY_LOCK = threading.Lock()
 
 
 def settings(name):
@@ -74,13 +78,14 @@ def passes(name, versions, pytest_arguments, *, types):
     except subprocess.CalledProcessError:
         return False
     cache = python.parent.parent / "cache"
-    commands = [["pytest", "-n0", "-o", f"cache_dir={cache}/pytest", str(HERE / name), *pytest_arguments]]
-    if types and versions != "oldest":
-        commands.append(["mypy", "--config-file", str(HERE / "mypy.ini"), "--cache-dir", f"{cache}/mypy"])
-        commands[-1] += settings(name)["typed"]
     environment = {key: value for key, value in os.environ.items() if key != "PYTHONDONTWRITEBYTECODE"}
     options = {"cwd": ROOT, "env": environment, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    done = [subprocess.run([python, "-m", *each], check=False, **options) for each in commands]
+    pytest = ["pytest", "-n0", "-o", f"cache_dir={cache}/pytest", HERE / name, *pytest_arguments]
+    done = [subprocess.run([python, "-m", *pytest], check=False, **options)]
+    if types and versions != "oldest":
+        mypy = ["mypy", "--config-file", HERE / "mypy.ini", "--cache-dir", MYPY_CACHE, *settings(name)["typed"]]
+        with MYPY_LOCK:
+            done.append(subprocess.run([python, "-m", *mypy], check=False, **options))
     print(f"== {name}, {versions} versions\n" + "".join(each.stdout for each in done), end="", flush=True)
     return all(each.returncode == 0 for each in done)
 
