@@ -75,6 +75,7 @@ def test_any_other_failure_fails_the_run(tmp_path, files, options):
     assert (code, named) == (1, [])
 
 
+@pytest.mark.long
 def test_a_slow_test_is_listed_unless_it_is_marked(tmp_path):
     tests = """
 import time
@@ -127,6 +128,7 @@ def test_only_a_function_can_keep_cases(tmp_path):
     assert code == pytest.ExitCode.USAGE_ERROR and "on a function" in output
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("chosen", "used"), [("", "tcp"), ("stream", "grpc-stream"), ("old", "grpc")])
 def test_only_the_variable_of_the_tests_chooses_the_transport(tmp_path, chosen, used):
     test = f"import os\ndef test_it(): assert os.environ.get('TALLYSTICK_TRANSPORT', 'tcp') == {used!r}"

@@ -464,6 +464,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("first", ["current", "as-released"])
 def test_the_run_of_a_spawned_process_is_continued(agent, folder, tmp_path, first):
     (tmp_path / "job.py").write_text(SPAWNING)

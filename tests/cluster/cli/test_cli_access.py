@@ -250,6 +250,7 @@ async def test_a_script_that_ends_the_enforcement_is_warned_and_the_status_shows
     assert "not enforced" in (await run("status", *connection_flags(cluster))).stdout
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("typed", "flags", "mode"), [("n", [], "enforce"), ("y", [], "log"), ("", ["--yes"], "log")])
 async def test_a_terminal_is_asked_before_the_enforcement_ends(cluster, typed, flags, mode):
     words = [sys.executable, "-m", "tallystick_node.cli", "access", "enable", "--dry-run", *connection_flags(cluster)]

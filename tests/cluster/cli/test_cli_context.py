@@ -202,6 +202,7 @@ async def test_claims_are_listed_released_and_reopened(three: Cluster) -> None:
         await (await board.claim("t1")).release()
 
 
+@pytest.mark.long
 async def test_a_log_is_followed(three: Cluster) -> None:
     shell = Shell(three)
     await shell.good("create", "live")

@@ -178,6 +178,7 @@ async def test_a_node_that_dies_is_reported_and_the_others_go_on(tmp_path: Path)
         assert running.children_gone()
 
 
+@pytest.mark.long
 async def test_a_single_node_shown_as_it_logs(tmp_path: Path) -> None:
     async with dev(tmp_path, free_port(1), "-v", count=1) as running:
         await running.ready()

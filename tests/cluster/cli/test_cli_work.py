@@ -156,6 +156,7 @@ def test_a_restored_store_holds_its_runs_until_they_are_resumed(folder):
         assert "restored" not in says("run", "show", "ann", "r", "-e", new)
 
 
+@pytest.mark.long
 def test_reload_runs_the_new_code_and_outlasts_a_syntax_error(tmp_path):
     helper = tmp_path / "helper.py"
     helper.write_text("VERSION = 1")

@@ -113,6 +113,7 @@ async def test_a_chat_continues_on_the_other_server_after_its_own_and_the_leader
     assert [tool["function"]["parameters"]["required"] for tool in server.requests[0]["tools"]] == [["order"]] * 2
 
 
+@pytest.mark.long
 async def test_a_research_team_finishes_after_a_worker_and_the_leader_are_killed(server, tmp_path):
     server.faults |= {"fact 2?": 503, "fact 3?": 200}
     server.held.add("fact 20?")

@@ -230,6 +230,7 @@ async def test_an_agent_ends_with_its_supervisor(source: Path, tmp_path: Path, c
         assert await agent.wait() == SUPERVISOR_GONE
 
 
+@pytest.mark.long
 async def test_quickstart_goes_on_where_it_was(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         environment = {"TALLYSTICK_ENDPOINTS": _endpoints(cluster)}

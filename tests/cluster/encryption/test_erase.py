@@ -73,6 +73,7 @@ async def test_an_encrypted_cluster_rewrites_its_files_under_load(tmp_path, keys
         await check_writes(cluster, writer)
 
 
+@pytest.mark.long
 async def test_a_store_in_a_folder_and_its_leftovers(tmp_path):
     secret, store = new_secret(), tmp_path / "store"
     async with connect(store, namespace="demo") as client:

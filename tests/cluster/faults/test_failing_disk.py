@@ -20,6 +20,7 @@ def disk(tmp_path_factory: pytest.TempPathFactory) -> FailingDisk:
     return FailingDisk(tmp_path_factory.mktemp("disk"))
 
 
+@pytest.mark.long
 async def test_a_full_quota_is_waited_out(tmp_path: Path, disk: FailingDisk) -> None:
     async with (
         Cluster(tmp_path, node_ids=["a"], environment=disk.environment) as cluster,

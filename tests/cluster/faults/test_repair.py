@@ -162,6 +162,7 @@ async def test_a_copy_of_a_damaged_state_is_not_taken_and_another_node_asked(tmp
         assert list((tmp_path / "c").glob("state.db.*")) == []
 
 
+@pytest.mark.long
 async def test_a_damaged_journal_is_refused_and_the_node_replaced(tmp_path: Path, compacted: Path) -> None:
     copied(compacted, tmp_path)
     async with Cluster(tmp_path, contexts=False, flags=SMALL_JOURNAL) as cluster, cluster.connect() as client:

@@ -96,6 +96,7 @@ def started_early(store: Store) -> subprocess.Popen[str]:
     return program
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("is_killed", [False, True], ids=["running", "killed"])
 def test_connect_starts_the_node_for_the_first_call(store: Store, *, is_killed: bool) -> None:
     program = started_early(store)
@@ -140,6 +141,7 @@ asyncio.run(work())
     assert store.run(program).split() == ["1", "2"]
 
 
+@pytest.mark.long
 def test_the_first_call_says_why_the_node_that_connect_started_has_failed(store: Store) -> None:
     assert store.run(COUNT) == "1"
     (journal,) = (store.folder / "data" / "journal").iterdir()
@@ -241,6 +243,7 @@ with tallystick.sync.connect(sys.argv[1]) as client:
 """
 
 
+@pytest.mark.long
 def test_a_folder_that_was_moved_or_deleted_ends_its_node(store: Store, tmp_path: Path) -> None:
     moved = Store(tmp_path / "moved")
     with tallystick.sync.connect(store.folder, timeout_s=60) as client:
@@ -296,6 +299,7 @@ def test_the_reason_why_a_node_cannot_start_is_raised(store: Store) -> None:
     assert store.run(COUNT) == "2"
 
 
+@pytest.mark.long
 def test_a_folder_in_use_on_another_machine_is_refused(store: Store) -> None:
     assert store.run(COUNT) == "1"
     store.wait_ended()
@@ -365,6 +369,7 @@ def test_a_second_node_leaves_the_first_alone(store: Store) -> None:
         assert store.node_pid() == first
 
 
+@pytest.mark.long
 def test_the_output_of_a_program_ends_with_it_though_its_node_runs_on(store: Store) -> None:
     program = store.start("import sys\n" + COUNT + "sys.stdin.read()")
     while not (store.folder / ALIVE_NAME).exists():

@@ -151,6 +151,7 @@ def test_a_process_on_a_mac_ends_with_its_parent(tmp_path: Path) -> None:
     assert OtherSystem("darwin", tmp_path).python("-c", ORPHAN) == ""
 
 
+@pytest.mark.long
 def test_the_client_and_its_commands_on_windows(tmp_path: Path) -> None:
     windows = OtherSystem("win32", tmp_path)
     with SyncLocalCluster(LocalCluster(nodes=1)) as cluster, cluster.connect() as client:

@@ -158,6 +158,7 @@ async def test_the_command_needs_its_secret_its_host_and_an_allowed_origin(folde
                 assert stream.response.headers["cache-control"] == "no-store"
 
 
+@pytest.mark.long
 async def test_the_command_serves_https_with_the_secret_of_a_file(folder, tmp_path):
     certs, secret = make_certs(tmp_path / "certs"), "0123456789abcdef"
     (tmp_path / "secret").write_text(f"{secret}\r\n", encoding="utf-16")

@@ -20,6 +20,7 @@ def log_in_first(request, need):
     raise HTTPException(401, "log in first")
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("body", [b"", b"{", b"[]", b"\xff", b'{"workflow": 1}', b'{"workflow": "w", "args": 1}'])
 async def test_a_visitor_learns_only_that_she_has_to_log_in(http, rules, body):
     rules.append(log_in_first)

@@ -85,6 +85,7 @@ async def test_no_node_stops_while_a_voter_is_down(tmp_path: Path) -> None:
         await cluster.wait_equal()
 
 
+@pytest.mark.long
 async def test_a_node_that_cannot_compact_says_why_and_serves_again(tmp_path: Path) -> None:
     async with Cluster(tmp_path, node_ids=["a"], contexts=False) as cluster, cluster.connect() as client:
         await client.agent("kept").append(ops.set("/n", 1))

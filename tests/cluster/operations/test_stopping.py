@@ -63,6 +63,7 @@ async def test_sigterm_ends_a_node_in_time_with_open_watches_and_its_data_is_the
         assert "Traceback" not in log_text
 
 
+@pytest.mark.long
 async def test_web_clients_that_answer_nothing_do_not_delay_the_end(tmp_path: Path) -> None:
     addresses = FreeAddresses()  # its block of ports is held as long as this is
     address = next(addresses)

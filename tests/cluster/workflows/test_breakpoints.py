@@ -4,6 +4,8 @@ import subprocess
 import sys
 import time
 
+import pytest
+
 import tallystick
 from tests.wait import WITHIN_S, until_sync
 
@@ -23,6 +25,7 @@ async def stop(agent):
 """
 
 
+@pytest.mark.long
 def test_a_stop_keeps_the_lease_and_quitting_is_not_retried(tmp_path, monkeypatch):
     monkeypatch.delenv("PYTHONBREAKPOINT", raising=False)
     monkeypatch.delenv("TALLYSTICK_NAMESPACE", raising=False)

@@ -11,6 +11,7 @@ from tallystick.testing import SimCluster
 from tests.simulated.agents.test_outbox import online_again, run
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["new", "branch", "rebase"])
 def test_the_first_start_may_be_offline(tmp_path: Path, how: str) -> None:

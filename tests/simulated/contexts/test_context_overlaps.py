@@ -13,8 +13,7 @@ from tallystick.contexts.seed import seed_of
 from tallystick.testing import SimCluster
 
 
-@pytest.mark.long(keep=1)
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_partitioned", [False, True])
 def test_each_node_offers_an_overlap_until_it_is_settled(*, is_partitioned: bool) -> None:
     async def offered(plan: Context, answer: object) -> list[str]:

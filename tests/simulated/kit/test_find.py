@@ -116,7 +116,7 @@ async def has_two_bugs(cluster):
     assert plan[5] not in block.begun, "the first bug"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_shrinking_keeps_the_kind_of_failure():
     found = found_in(has_two_bugs, 1, cluster=ONE_NODE)
     assert [fault.at_s for fault in found.faults] == [0.02, 0.05]
@@ -172,6 +172,7 @@ async def never_ends(cluster):
         await cluster.sleep(1000)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "name"),

@@ -68,7 +68,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_lease_expires_at_the_same_time_and_nodes_recover_alike(fault):

@@ -123,6 +123,7 @@ def test_who_stops_is_taken_over_from_and_writes_nothing_when_it_comes_back() ->
     run(scenario)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_holder_that_lives_keeps_it_through_a_failover(seed: int) -> None:

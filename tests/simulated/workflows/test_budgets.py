@@ -116,6 +116,7 @@ async def test_the_budget_of_an_ended_run_stops_planned_runs_and_retries(cluster
     assert "without reporting" not in caplog.text
 
 
+@pytest.mark.long
 @simulated(runs_kept_s=30)
 async def test_a_budget_in_the_middle_of_a_long_chain_outlasts_expiry(cluster, client, monkeypatch):
     monkeypatch.setattr(limits, "USAGE_ANCESTORS", 1)

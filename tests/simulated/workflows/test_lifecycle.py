@@ -69,7 +69,7 @@ async def test_a_cancel_passes_ended_runs_and_spares_planned_ones(cluster, clien
         assert await ends_of_relay(client) == ["cancelled", "cancelled"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @simulated(runs_kept_s=60)
 async def test_the_first_run_of_a_long_loop_has_its_usage_and_stops_it(cluster, client):
     async with client.worker(relay_round, until_told):

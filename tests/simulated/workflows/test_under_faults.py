@@ -11,7 +11,8 @@ from tests.seeds.seed import Plan, SeedPassed, run_seed
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
+@pytest.mark.long  # The fixed seeds of `.ci/run` have workflows too.
+@pytest.mark.parametrize("seed", range(3))
 def test_a_seed_keeps_the_guarantees(seed):
     outcome = run_seed(Plan(seed, seconds=12.0, basic=True, workflows=True))
     assert isinstance(outcome, SeedPassed), outcome
@@ -24,6 +25,7 @@ def test_teams_keep_their_guarantees():
     assert isinstance(outcome, SeedPassed), outcome
 
 
+@pytest.mark.long
 def test_a_seed_with_workflows_replays():
     plan = Plan(1, nodes=1, seconds=4.0, kinds=(), basic=True, workflows=True)
     first = run_seed(plan)

@@ -139,6 +139,7 @@ async def counting(agent):
     return "counted"
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 @simulated()

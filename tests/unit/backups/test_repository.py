@@ -104,6 +104,7 @@ def test_the_location_in_a_bucket_is_enough_to_read_a_backup(store: str, tmp_pat
     assert (tmp_path / "copy").read_bytes() == b"prod-20260101T120000Z.tar"
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 def test_a_bucket_that_does_not_exist_is_named(store: str, repository: BackupRepository, tmp_path: Path) -> None:
     missing = BackupBucket(S3Location("nowhere", "x", store, "us-east-1"))

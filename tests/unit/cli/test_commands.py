@@ -388,7 +388,7 @@ class RevertibleNode(ShownNode):
         return await super().Read(request, context)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_taking_back_is_appended_and_a_conflict_changes_nothing() -> None:
     async with shown_node(RevertibleNode) as node:
         before = len(node.history.of("ann"))

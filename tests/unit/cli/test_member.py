@@ -69,7 +69,7 @@ async def test_a_node_is_added_promoted_and_removed() -> None:
         assert unknown.code == 1 and "MEMBER_NOT_FOUND" in unknown.err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("learner", [False, True], ids=["a voter in the end", "a learner in the end"])
 async def test_adding_waits_until_the_node_has_caught_up(learner: bool) -> None:
     async with member_nodes() as (control, endpoints):

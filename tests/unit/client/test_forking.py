@@ -76,6 +76,7 @@ def test_its_environment_is_the_one_given(tmp_path: Path, name: str) -> None:
     assert says.lower() in (tmp_path / "log").read_text().lower()
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("forks", [0, 1])
 def test_nothing_is_left_of_a_process_that_is_killed(tmp_path: Path, forks: int) -> None:

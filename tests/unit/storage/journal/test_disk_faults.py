@@ -322,6 +322,7 @@ def test_power_cuts_lose_nothing_acknowledged(seed: int, holes: bool) -> None:
         model.check(journal)
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("encrypted", "seed"), [*((False, seed) for seed in range(6)), (True, 0), (True, 2)], indirect=["encrypted"]

@@ -91,6 +91,7 @@ def folder(tmp_path: Path) -> Path:
     return data
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("call", ["write", "open"])
 @pytest.mark.parametrize("number", [errno.EDQUOT, errno.ENOSPC])
 def test_a_full_quota_is_a_full_disk(disk: FailingDisk, folder: Path, call: str, number: int) -> None:
