@@ -21,6 +21,12 @@ LIMIT_PERIOD_S: Final = 366 * 86400
 RATE_GRANT_MS: Final = 1000
 """A permit of a `Limit` with a rate is void unless it is used within this time."""
 
+RUN_PLACES: Final = 32
+"""Waits for permits, from different blocks or steps of one run, that are checked for deadlocks at a time."""
+
+PARKED_RUNS: Final = 1000
+"""Runs that a worker keeps beyond its `concurrency` while they only wait for permits."""
+
 
 @dataclass(frozen=True, slots=True)
 class Limit:
@@ -105,9 +111,9 @@ def checked_units(limit: Limit, units: float) -> int:
 def circle_at(name: str) -> Conflict:
     """Return the error for a call that could never get a permit."""
     return Conflict(
-        f"this call would wait forever for limit {name!r}, since the steps and blocks around it hold all permits. "
-        "Use the limit only for the inner call or only for the outer one. A task that is started in a block counts "
-        "as part of it, so start a background task before or after the block",
+        f"this call would wait forever for limit {name!r}, since all its holders wait for this call or for each other. "
+        "Don't nest a limit within itself, and always nest limits and keys in the same order. In a step or a plain "
+        "run, a task counts as part of its block, so start a background task before or after the block",
         reason=Reason.RUN_CIRCLE,
     )
 

@@ -18,7 +18,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final
@@ -131,6 +131,19 @@ def renewed_for(timeout_s: float | None) -> Iterator[None]:
         yield
     finally:
         step.deadline_s = before_s
+
+
+def deadline_mover(limit: asyncio.Timeout) -> Callable[[float | None], None]:
+    """Return a function that sets the seconds that the current step has left, in `limit` and for its lease."""
+    step, loop = _current.get(), asyncio.get_running_loop()
+
+    def set_left(left_s: float | None) -> None:
+        with suppress(RuntimeError):  # The step has ended, or its time is up.
+            limit.reschedule(None if left_s is None else loop.time() + left_s)
+            if step is not None:
+                step.deadline_s = math.inf if left_s is None else time.monotonic() + left_s
+
+    return set_left
 
 
 @contextmanager

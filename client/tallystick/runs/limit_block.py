@@ -6,6 +6,7 @@ then makes a new call and no longer has its permit, as after a retry, that call 
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
@@ -80,6 +81,7 @@ class LimitBlock:
             return None
         inside, replay = self._scope.inside, self._run.replay
         permit = self._permit = Permit(permits, *self._wanted, outlasts_lease=not inside)
+        permit.task = None if inside else asyncio.current_task()
         call = Call(caller, LIMIT, call_digest(LIMIT, inside, [permit.limit.name, permit.key]))
         call.is_exclusive = permit.limit.concurrency is not None
 

@@ -1,7 +1,8 @@
 """Takes and releases the permits of one execution of a run.
 
-A run has one place in the queue of a limit, so its calls line up here, and only the first one asks the node. Permits
-are released in the background. The code therefore continues in the same order as in a replay, which releases nothing.
+A run has one place in the queue of a limit, so its calls line up here, and only the first one asks the node. Calls
+under other permits have a line of their own, which lets the node see deadlocks. Permits are released in the background.
+The code therefore continues in the same order as in a replay, which releases nothing.
 """
 
 from __future__ import annotations
@@ -10,20 +11,20 @@ import asyncio
 import math
 from collections import Counter, OrderedDict
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
-from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
-from tallystick._model.limit import LIMIT_CONCURRENCY, RATE_GRANT_MS, Limit, circle_at
+from tallystick._model.limit import LIMIT_CONCURRENCY, RATE_GRANT_MS, RUN_PLACES, Limit, circle_at
 from tallystick._model.log import Consistency
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
 from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick._util.shield import shield
-from tallystick.errors import Invalid, Refused, TallystickError, Unavailable, Undecided
+from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError, Unavailable, Undecided
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.log import AgentLog
 from tallystick.runs.pitfalls import warn_once
@@ -52,6 +53,7 @@ class Permit:
         is_over: its attempt or block has ended.
         asking: its last request, which continues if the caller is cancelled.
         awaited: the runs that the code waits for under it.
+        task: the one that has entered its block, if that belongs to a workflow's own code.
     """
 
     owner: Permits
@@ -67,6 +69,7 @@ class Permit:
     asking: asyncio.Task[pb.PermitResponse] | None = None
     awaited: Counter[int] = field(default_factory=Counter)
     has_unsent_waits: bool = False
+    task: object = None
 
     @property
     def queue(self) -> tuple[str, str, str]:
@@ -123,12 +126,31 @@ class Permits:
         """Wait until a permit is held."""
         if permit.is_held or permit.is_over:
             return
-        around = [each.number for each in permit.held_around()]
-        if len(around) >= (permit.limit.concurrency or LIMIT_CONCURRENCY):  # It might never be the first in line.
+        scope = call.caller.scope
+        with ExitStack() as clocks:
+            for each in (*scope.chain, *(scope.run.payer.chain if scope.run.payer else ())):
+                if each.clock:
+                    clocks.enter_context(each.clock.stopped())
+            try:
+                await self._queue_for(permit, call)
+            except Conflict as error:
+                if error.reason is not Reason.RUN_CIRCLE or not await self._let_blocks_end(permit, call):
+                    raise
+                await self._queue_for(permit, call)
+
+    async def _let_blocks_end(self, _permit: Permit, _call: Call, /) -> bool:
+        """Wait for the blocks around a background task, and return whether it did. Only a workflow can do that."""
+        return False
+
+    async def _queue_for(self, permit: Permit, call: Call) -> None:
+        if len(permit.held_around()) >= (permit.limit.concurrency or LIMIT_CONCURRENCY):
             raise circle_at(permit.limit.name)
         _check_outer_rates(permit)
         self.state_turns.check_can_give_way(permit, call)
-        async with self._first_in_line(permit, call):
+        around = tuple(each.number for each in permit.around if each.is_held and each.queue[0] == self.ref.namespace)
+        if len(self._lines) >= RUN_PLACES and (permit.queue, around) not in self._lines:
+            around = ()
+        async with self._first_in_line((permit.queue, around), permit, call):
             try:
                 while not (permit.is_held or permit.is_over):
                     await self._try_to_take(permit, call, around)
@@ -159,8 +181,8 @@ class Permits:
                     self._send_waits(permit)
 
     @asynccontextmanager
-    async def _first_in_line(self, permit: Permit, call: Call) -> AsyncGenerator[None]:
-        line = self._lines.setdefault(permit.queue, OrderedDict())
+    async def _first_in_line(self, which: object, permit: Permit, call: Call) -> AsyncGenerator[None]:
+        line = self._lines.setdefault(which, OrderedDict())
         line[call] = asyncio.Event()
         try:
             if len(line) > 1:
@@ -172,7 +194,7 @@ class Permits:
             if line:
                 next(iter(line.values())).set()
             else:
-                del self._lines[permit.queue]
+                del self._lines[which]
 
     async def _try_to_take(self, permit: Permit, call: Call, around: Sequence[int]) -> None:
         if earlier := self._sending.get(permit.queue):  # It may give up the place that this request would take over.
@@ -186,7 +208,7 @@ class Permits:
             with self.state_turns.watching(permit, call, partial(self._watch, answer)) as look:
                 await self._wait(permit, call, look, answer)
         elif answer.state == pb.PERMIT_STATE_HELD:
-            permit.is_held = True
+            permit.is_held = not permit.is_over
             if permit.limit.rate and self._calls.runtime.clock() - sent_s > RATE_GRANT_MS / 1000:
                 warn_once(
                     f"a permit of limit {permit.limit.name!r} took more than a second to arrive, so its call waits for "

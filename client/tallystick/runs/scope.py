@@ -30,6 +30,7 @@ from tallystick.runs.shapes import made_defaults
 
 if TYPE_CHECKING:
     from tallystick.runs.run import Run
+    from tallystick.runs.step_clock import StepClock
     from tallystick.runs.stored_calls import StoredCall
     from tallystick.runs.tool_timer import ToolTimer
 
@@ -68,12 +69,14 @@ class Scope:
         attempt: the number of the step's attempt; 0 for the run itself.
         effect_key: the node's key for a decorated step, or "" if it follows from `Run.effect_seed`; otherwise None.
         may_suspend: a wait in it can suspend the run. That holds for the run itself and for the tools of frameworks.
-        open_calls: the number of calls in progress in such a tool.
+        open_calls: the number of calls in progress in a step or a tool.
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
+        clock: counts the time of an attempt that has a `timeout_s`.
         timer: that of such a tool, if it has a time limit.
     """
 
+    clock: StepClock | None = None
     blocking_agent: Callable[[], object] | None = None
     timer: ToolTimer | None = None
 

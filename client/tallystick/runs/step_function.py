@@ -237,11 +237,15 @@ class StepCall:
         """
         import asyncio  # `step_decorator` says why these are imported here.
 
-        from tallystick.leases.watchdog import renewed_for
+        from tallystick.leases.watchdog import deadline_mover, renewed_for
 
         bound, timeout_s = self.bound(filled), self.step.retry.timeout_s
         try:
             async with asyncio.timeout(timeout_s) as limit:
+                if timeout_s:
+                    from tallystick.runs.step_clock import StepClock
+
+                    scope.clock = StepClock(timeout_s, deadline_mover(limit))
                 if timeout_s and self.step.is_tool:
                     from tallystick.runs.tool_timer import ToolTimer
 

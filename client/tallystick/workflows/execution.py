@@ -119,7 +119,7 @@ class Execution:
         stored: the run as the claim returned it.
         log: has the agent that the function gets. Its writes carry the epoch of `lease`.
         blocking: set if the function is a plain one, which then gets a thread.
-        on_change: called when `needs_worker` has become false.
+        on_change: called when it offers its place on the worker, or wants it back.
     """
 
     replay_class = Replay
@@ -187,11 +187,6 @@ class Execution:
 
     # For the worker
 
-    @property
-    def needs_worker(self) -> bool:
-        """False while it cannot be suspended though it waits for another run, which may need this place."""
-        return self.suspension.needs_worker
-
     async def execute(self) -> None:
         """Run the function, and store how it has ended unless the run was suspended."""
         WRITER.set(self._writer)
@@ -219,10 +214,6 @@ class Execution:
     def cancel(self) -> None:
         """Give the code the cancel that is stored: now, or once it has got its kept results."""
         self.cancellation.request()
-
-    def press(self) -> None:
-        """Give up the worker sooner if the code only waits, since other runs are ready."""
-        self.suspension.press()
 
     def hand_back(self) -> None:
         """Begin no further step, and suspend the run once those in progress have ended."""

@@ -13,6 +13,7 @@ from tallystick._model.limit import Limit, PermitInfo
 from tallystick._model.step_names import readable_name
 from tallystick.runs.limit_block import BLOCK
 from tallystick.runs.permits import Look, Permit, Permits, listed
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
 from tallystick.v1 import permit_pb2 as pb
@@ -24,6 +25,8 @@ from tallystick.workflows.waits import Waits
 
 _PATIENCE_PER_CALL_S: Final = 0.005
 """A run waits on its worker this long for each call that it would have to replay, so a long loop stays linear."""
+_FEW_WAITS: Final = 8
+"""On a full worker, a run with so few waits for permits is suspended, though it may be replayed for each of them."""
 
 
 class WorkflowPermits(Permits):
@@ -36,10 +39,12 @@ class WorkflowPermits(Permits):
         self._scope, self._waits, self._suspension, self._cancellation = scope, waits, suspension, cancellation
         self._kept: dict[str, int] | None = None if has_run_before else {}
         self._loading = asyncio.Lock()
-        self._steps, self._blocks = set[Wait](), set[Wait]()
+        self._steps = set[Wait]()
         self._wakeable: set[Wait] = set()
         """The waits for which the node would wake the run in time."""
-        suspension.patience_at_limits = self._patience_s
+        self._outlasted: dict[Permit, asyncio.Event] = {}
+        """The blocks for whose end a task that they have started is waiting."""
+        suspension.patience_at_limits, suspension.end_futile_waits = self._patience_s, self._end_futile_waits
         if scope.run.replay.has_blocks:
             suspension.after_replay = partial(self._in_background, None, self._release_unclaimed)
 
@@ -59,6 +64,33 @@ class WorkflowPermits(Permits):
             job.add_done_callback(lambda _: self._release_from_thread(permit))
         else:
             super().release(permit)
+            if ended := self._outlasted.pop(permit, None):
+                ended.set()
+
+    async def _let_blocks_end(self, permit: Permit, call: Call, /) -> bool:
+        if call.caller.scope.inside or call in self.state_turns:
+            return False
+        blocks = [each for each in permit.around if each.owner is self and each.task is not asyncio.current_task()]
+        for block in reversed([each for each in blocks if each.queue == permit.queue] or blocks):
+            if block.is_held:
+                warn_once(
+                    f"a call can't get a permit of limit {permit.limit.name!r} before the block around it has ended. "
+                    "If it runs in the background, start it after the block"
+                )
+                ended = self._outlasted.setdefault(block, asyncio.Event())
+                self._cancellation.rests(call)
+                await self._waits.waiting(Wait(call.name, None, is_inside=False, around=()), ended.wait)
+                await self._continue(call)
+        return bool(blocks)
+
+    def _stuck_blocks(self) -> list[Permit]:
+        """Return the blocks that wait for nothing but their own tasks, provided that all of the code waits."""
+        return [each for each in self._outlasted if not any(each in wait.around for wait in self._suspension.waits)]
+
+    def _end_futile_waits(self) -> bool:
+        for block in (stuck := self._stuck_blocks()):
+            self._outlasted.pop(block).set()
+        return bool(stuck)
 
     def _release_from_thread(self, permit: Permit) -> None:
         with suppress(RuntimeError):  # The client has been closed.
@@ -82,30 +114,38 @@ class WorkflowPermits(Permits):
         return {each.call: each.number for each in blocks if each.state == pb.PERMIT_STATE_HELD}
 
     async def _wait(self, permit: Permit, call: Call, look: Look, place: pb.PermitResponse | None, /) -> None:
-        scope, alike = call.caller.scope, self._blocks if permit.outlasts_lease else self._steps
+        scope = call.caller.scope
         wait = Wait(call.name, None, bool(scope.inside), is_behind_block=bool(place and place.is_behind_block))
-        alike.add(wait)
+        if not permit.outlasts_lease:
+            self._steps.add(wait)
         if place and not place.should_stay:
             self._wakeable.add(wait)
+        self._suspension.waits_at_limits += 1
         try:
             self._cancellation.rests(call)
             await self._waits.waiting(wait, look)
         finally:
-            alike.remove(wait)
+            self._suspension.waits_at_limits -= 1
+            self._steps.discard(wait)
             self._wakeable.discard(wait)
-        await self._suspension.before_making(scope)
+        await self._continue(call)
+
+    async def _continue(self, call: Call) -> None:
+        await self._suspension.before_making(call.caller.scope)
         if call.caller.is_thread:
             await self._cancellation.admit(call)
 
     def _patience_s(self, usual_s: float) -> float | None:
         """Return how long the run keeps its worker while it only waits, or None if it is not to be suspended."""
-        count = len(self._steps) + len(self._blocks)
+        if self._stuck_blocks():
+            return usual_s
+        count, most = self._suspension.waits_at_limits, _FEW_WAITS if self._suspension.is_pressed else 1
         has_other_waits = len(self._suspension.waits) > count
         if len(self._wakeable) < len(self._lines) or self.state_turns.is_ending_wait:
             return None
         if self._run.replay.skips_pauses or (has_other_waits and len(self._steps) <= 1) or not count:
             return usual_s
-        return None if count > 1 else _PATIENCE_PER_CALL_S * (len(self._scope.asked) - 1)
+        return None if count > most else _PATIENCE_PER_CALL_S * (len(self._scope.asked) - 1)
 
     async def _send_after(self, earlier: asyncio.Task[None] | None, send: Look) -> None:
         with suppress(Suspended), self._suspension.calling(self._scope):  # The run is not suspended before it is sent.

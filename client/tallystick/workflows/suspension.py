@@ -10,11 +10,12 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
 from tallystick.errors import Reason, StaleOwner, TallystickError, Unavailable, Undecided
 from tallystick.leases.lease import ClaimedLease
+from tallystick.runs.limit_block import AROUND
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import is_ordinary
 from tallystick.runs.scope import Scope, outside_runs
@@ -44,6 +45,7 @@ class Wait:
         question, runs: the id of a question, or the numbers of runs.
         ends: so many of these runs must end. With `wakes_on_failure`, one without a result is enough.
         is_behind_block: it waits for a permit whose holder may need a worker.
+        around: the permits of the blocks that can continue when it is over.
     """
 
     call: str
@@ -56,6 +58,7 @@ class Wait:
     wakes_on_failure: bool = False
     is_behind_block: bool = False
     condition: workflow_pb2.ValueCondition | None = None
+    around: tuple[object, ...] = field(default_factory=AROUND.get)
 
 
 class Suspension:
@@ -64,13 +67,16 @@ class Suspension:
     Args:
         patience_s: how long the code may do nothing but wait.
         store: completes the request that suspends the run, and sends it.
-        on_change: called when `needs_worker` has become false.
+        on_change: called when `needs_worker` has become false, or `can_park` or `wants_place` true.
 
     Attributes:
         calls: the number of calls outside steps that have not returned.
         waits: each with the future that interrupts it with an error.
         knows_cancel: the code has got the run's cancel, so that is no reason to wake it.
         patience_at_limits: adjusts the patience to the waits for permits. None keeps the run on its worker.
+        end_futile_waits: ends the waits for which nothing would wake the run, and returns whether there were any.
+        parked: exists while the worker has lent its place to another run, and is done when it has a place again.
+        wants_place: it is parked, and has a call to make.
         after_replay: is called once, when all of the code waits and has therefore made all its stored calls.
     """
 
@@ -88,7 +94,10 @@ class Suspension:
         self.waits: Final[dict[Wait, asyncio.Future[BaseException]]] = {}
         self.calls = 0
         self.knows_cancel = False
-        self.is_handed_back = False
+        self.is_handed_back = self.is_pressed = self.wants_place = False
+        self.waits_at_limits = 0
+        self.parked: asyncio.Future[None] | None = None
+        self.end_futile_waits: Callable[[], bool] | None = None
         self.patience_at_limits: Callable[[float], float | None] | None = None
         self.after_replay: Callable[[], None] | None = None
         self.suspending: asyncio.Task[None] | None = None
@@ -96,6 +105,7 @@ class Suspension:
         self._patience_s, self._store, self._on_change = patience_s, store, on_change
         self._held = 0
         self._queued = 0
+        self._parallel_inner_calls = 0
         self._readers = 0
         self._behind_blocks = 0
         self._inner_waits: set[Wait] = set()
@@ -113,18 +123,32 @@ class Suspension:
             return False
         return not (
             self._readers
+            or self.parked
             or any(wait.runs or wait.condition for wait in (self.waits if self._awake_looks else self._inner_waits))
         )
 
+    @property
+    def can_park(self) -> bool:
+        """Whether all its calls wait, some of them for permits, while it takes up a place on its worker."""
+        calls = self.calls + self._parallel_inner_calls - self._queued
+        return self.waits_at_limits > 0 and calls == len(self.waits) and self.needs_worker
+
+    def unpark(self) -> None:
+        """Give it a place on its worker again."""
+        if self.parked:
+            self.parked.set_result(None)
+            self.parked, self.wants_place = None, False
+
     def press(self) -> None:
         """Give up the worker sooner if the code only waits."""
-        if self._patience_s > _PRESSED_S:
-            self._patience_s = _PRESSED_S
+        if not self.is_pressed:
+            self.is_pressed, self._patience_s = True, min(self._patience_s, _PRESSED_S)
             self._changed()
 
     def hand_back(self) -> None:
         """Begin no further step, and suspend the run once those in progress have ended."""
         self.is_handed_back, self._patience_s = True, 0.0
+        self.unpark()
         self._changed()
 
     def abandon(self) -> None:
@@ -190,7 +214,11 @@ class Suspension:
             self.suspending = asyncio.create_task(self._suspend(request))
 
     async def before_making(self, scope: Scope) -> None:
-        """Hold back a new call of a run that is being handed back or held."""
+        """Hold back a new call of a run that is parked, handed back or held."""
+        if self.parked:
+            self.wants_place = True
+            self._on_change()
+            await asyncio.wait([self.parked, self.over], return_when=asyncio.FIRST_COMPLETED)
         await self.check_not_held(scope)
         if self.is_handed_back and not scope.inside:
             self._held += 1
@@ -218,10 +246,16 @@ class Suspension:
             self._code.count_call(change)
             self.calls += change
             self._changed()
-        elif scope.may_suspend:  # A tool is counted already, and its first call takes its place.
-            self.calls += max(1, scope.open_calls + change) - max(1, scope.open_calls)
-            scope.open_calls += change
+            return
+        # A step or a tool is counted already, and its first call takes its place.
+        added = max(1, scope.open_calls + change) - max(1, scope.open_calls)
+        scope.open_calls += change
+        if scope.may_suspend:
+            self.calls += added
             self._changed()
+        else:
+            self._parallel_inner_calls += added
+            self._offer_place()
 
     @contextmanager
     def calling(self, scope: Scope) -> Iterator[None]:
@@ -309,7 +343,7 @@ class Suspension:
         self._offer_place()
 
     def _offer_place(self) -> None:
-        if not self.needs_worker:
+        if not self.needs_worker or (self.is_pressed and self.can_park):
             self._on_change()
 
     def _end_replay(self) -> None:
@@ -326,6 +360,8 @@ class Suspension:
             return
         if self.after_replay and not self.is_handed_back:
             self._end_replay()
+            return
+        if not is_at_work and self.end_futile_waits and self.end_futile_waits():
             return
         if self.patience_at_limits and self.patience_at_limits(0) is None:
             is_at_work = True  # It is handed back, and has to wait for its permits on another worker.

@@ -31,6 +31,7 @@ from tallystick.workflows.execution import UNDER_TEST, Blocking, Execution, chec
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.hold import BEFORE_RESULTS
 from tallystick.workflows.output import OutputWriter
+from tallystick.workflows.places import share_places
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import RunStatus
 from tallystick.workflows.waits import poll_prefix, unanswered
@@ -246,7 +247,8 @@ class Worker:
         failures = 0
         while not self._is_stopping:
             self._news.clear()
-            free = self._concurrency - sum(each.needs_worker for each in self._executions.values())
+            runs = [each.suspension for each in self._executions.values()]
+            free = share_places(runs, self._concurrency, has_work=self._has_work)
             if self._unanswered is not None or (self._has_work and free > 0):
                 try:
                     await self._claim(min(free, CLAIMED_AT_ONCE), writer)
@@ -257,8 +259,6 @@ class Worker:
                     failures += 1
                     await asyncio.sleep(wait_s(failures, self._calls.runtime.rng))
                 continue
-            for execution in self._executions.values() if self._has_work else ():
-                execution.press()
             await self._news.wait()
             if self._has_work and not self._executions and self._calls.runtime.clock() < self._outdated_until_s:
                 await asyncio.sleep(_HEAD_START_S)  # Otherwise it could win every race for a run that it can't execute.

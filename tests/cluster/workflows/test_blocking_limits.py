@@ -100,3 +100,22 @@ async def test_a_cancelled_step_keeps_its_permit_until_its_thread_has_ended(tmp_
         _may_end.set()
         await second.result(timeout_s=WITHIN_S)
     assert holders == ["a"]
+
+
+NESTED = tallystick.Limit("nested", concurrency=1)
+
+
+@tallystick.step(limit=NESTED)
+def under_its_own_limit():
+    pass
+
+
+@tallystick.workflow
+def nesting_on_a_thread(agent):
+    with agent.limit(NESTED):
+        under_its_own_limit()
+
+
+def test_a_thread_under_all_permits_is_refused():
+    with pytest.raises(tallystick.Conflict, match="wait forever"):
+        tallystick.testing.run(nesting_on_a_thread)

@@ -609,21 +609,18 @@ async def test_a_limit_that_could_bunch_the_calls_under_a_rate_is_refused(cluste
     assert (happened, await permits(client)) == (["after"], [])
 
 
-@tallystick.workflow
 async def limited_in_the_background(agent):
-    before = asyncio.create_task(alone("before"))
     async with agent.limit(ONE):
         inside = asyncio.create_task(alone("inside"))
-        await agent.sleep(1)
-    await before
+        await asyncio.wait([inside])
     await inside
 
 
 @simulated()
-async def test_a_task_belongs_to_the_block_that_starts_it(cluster, client):
+async def test_in_a_plain_run_a_task_belongs_to_the_block_that_starts_it(cluster, client):
     with pytest.raises(Conflict, match="start a background task before or after the block"):
         await client.agent("a").run(limited_in_the_background)
-    assert happened == ["before"]
+    assert happened == []
 
 
 DEPLOYED = {}

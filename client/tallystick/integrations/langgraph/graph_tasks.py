@@ -39,6 +39,7 @@ from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Caller, Scope, outside_runs
+from tallystick.runs.step_clock import StepClock
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import Execution
@@ -367,7 +368,15 @@ class GraphTasks(BaseCallbackHandler):
                 self._late = part
                 self._limit.reschedule(0)
 
-        part.timer = self._run.loop.call_later(timeout_s, expire) if timeout_s else None
+        def set_left(left_s: float | None) -> None:
+            if part.timer is not None:
+                part.timer.cancel()
+            if left_s is not None and part.scope.clock:
+                part.timer = self._run.loop.call_later(left_s, expire)
+
+        if timeout_s:
+            part.scope.clock = StepClock(timeout_s, set_left)
+            set_left(timeout_s)
 
     def _begin(self, run_id: UUID, parent: Part, part: Part, timeout_s: float | None) -> None:
         def begin() -> None:
@@ -406,6 +415,7 @@ class GraphTasks(BaseCallbackHandler):
                 self._permits.end(run_id)
             if part.timer is not None:
                 part.timer.cancel()
+                scope.clock = None
             if error is not None and not suspension.over.done():
                 for failure in scope.failures.that_ended(error):  # The part's next attempt makes these calls again.
                     if has_failed or isinstance(failure.error, GraphBubbleUp):  # An `except` block may interrupt.

@@ -91,8 +91,12 @@ class PermitTables(Protocol):
 
     def of_call(self, target: Target, call: str) -> Sequence[Permit]: ...
 
-    def place_of(self, target: Target, queue: bytes) -> Permit | None:
-        """Return the row of an agent in a queue that is not held."""
+    def place_of(self, target: Target, queue: bytes, around: Sequence[int]) -> Permit | None:
+        """Return the row of an agent in a queue that is not held, and that has these permits around it."""
+        ...
+
+    def waiters_of(self, target: Target, limit: int) -> Sequence[Permit]:
+        """Return the rows of an agent that wait at a concurrency, beginning with those under other permits."""
         ...
 
     def in_state(self, queue: bytes, state: PermitState, limit: int) -> Sequence[Permit]: ...

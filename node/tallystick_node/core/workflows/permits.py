@@ -6,7 +6,7 @@ again. An offer that isn't taken lapses, so a waiter without a worker never hold
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -19,9 +19,10 @@ from tallystick_node.core.leases import LeaseChange, LeaseEvent
 from tallystick_node.core.logs import DeletedEvent
 from tallystick_node.core.steps import StepResult
 from tallystick_node.core.types import MAIN, Applied, Target
+from tallystick_node.core.workflows.permit_circles import awaited_by, is_circle
 from tallystick_node.core.workflows.permit_records import Permit, PermitState, QueueTimes
 from tallystick_node.core.workflows.queues import make_due
-from tallystick_node.core.workflows.records import RunRecord, RunStatus, WaitKind, check_label, check_numbers
+from tallystick_node.core.workflows.records import RunRecord, RunStatus, check_label, check_numbers
 
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Tables
@@ -117,7 +118,7 @@ def ask(tables: Tables, command: AskPermit) -> Applied:
     own = next((each for each in rows.of_call(target, command.call) if each.queue == queue), None)
     if not is_first_attempt(tables, command.idempotency_key, subject := ("permit", *target)):
         return Applied(PermitResult(own))
-    if (known := own or rows.place_of(target, queue)) is None:
+    if (known := own or rows.place_of(target, queue, command.around)) is None:
         _check_room(tables, command, queue)
     if command.is_repeated:
         note_attempt(tables, command.idempotency_key, subject)
@@ -135,7 +136,7 @@ def ask(tables: Tables, command: AskPermit) -> Applied:
         rows.save(permit := permit._replace(state=PermitState.HELD))
         _serve(tables, queue, now, permit)
         return Applied(PermitResult(permit))
-    if _is_circle(tables, permit):
+    if is_circle(tables, permit):
         rows.remove(permit)
         return Applied(PermitResult(is_circle=True))
     is_late = known is not None and known.state is not PermitState.WAITING
@@ -196,7 +197,7 @@ def _follow_lease(tables: Tables, ended: LeaseEvent, now: int) -> None:
         elif permit.state is not PermitState.WAITING:  # Its turn came while the run was being suspended.
             _wake(tables, permit, permit.state, now, since_unix_ms=permit.since_unix_ms)
     if rows.awaiting and run is not None and run.parent:
-        _wake_circles(tables, _awaited_by(tables, run.number), now)
+        _wake_circles(tables, awaited_by(tables, run.number), now)
 
 
 def _serve(tables: Tables, queue: bytes, now: int, latest: Permit | None = None) -> None:
@@ -284,23 +285,6 @@ def _has_lapsed(offer: Permit, now: int) -> bool:
     return not offer.since_unix_ms - limits.PERMIT_CLOCK_AHEAD_MS <= now < _lapses_unix_ms(offer)
 
 
-def _is_circle(tables: Tables, waiter: Permit) -> bool:
-    """Return whether all permits belong to the calls around a waiter, and to ancestors that wait for it under them."""
-    rows = tables.workflows
-    if not 0 < waiter.concurrency <= len(waiter.around) + len(rows.permits.awaiting):
-        return False
-    holders = rows.permits.in_state(waiter.queue, PermitState.HELD, bounds.LIMIT_CONCURRENCY)
-    stuck = {each.number for each in holders}.intersection(waiter.around)
-    run = rows.run_numbered(waiter.run) if any(each.awaited for each in holders) else None
-    for _ in range(limits.CIRCLE_RUNS):
-        if run is None:
-            break
-        waiting = {each.number for each in holders if run.number in each.awaited}
-        stuck |= waiting
-        run = rows.run_numbered(run.parent) if waiting or run.number in _awaited_by(tables, run.parent) else None
-    return len(stuck) >= waiter.concurrency
-
-
 def _wake_circles(tables: Tables, awaited: Iterable[int], now: int) -> None:
     """Wake the waiters that a new wait for these runs has put into a circle. They get their refusal when they ask."""
     rows, seen = tables.workflows, set(awaited)
@@ -308,14 +292,10 @@ def _wake_circles(tables: Tables, awaited: Iterable[int], now: int) -> None:
     while left and len(seen) <= limits.CIRCLE_RUNS:
         if (run := rows.run_numbered(left.pop())) is not None:
             for permit in rows.permits.of_agent(run.target):
-                if permit.state is PermitState.WAITING and _is_circle(tables, permit):
+                if permit.state is PermitState.WAITING and is_circle(tables, permit):
                     _wake(tables, permit, PermitState.ABSENT, now)
-            left += (below := [each for each in _awaited_by(tables, run.number) if each not in seen])
+            left += (below := [each for each in awaited_by(tables, run.number) if each not in seen])
             seen.update(below)
-
-
-def _awaited_by(tables: Tables, number: int) -> Sequence[int]:
-    return [int(each.name) for each in tables.workflows.waits(number) if each.kind is WaitKind.RUN]
 
 
 def _waiter(tables: Tables, command: AskPermit, queue: bytes, number: int) -> Permit:

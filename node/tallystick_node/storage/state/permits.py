@@ -79,8 +79,13 @@ class SqlPermitTables:
     def of_call(self, target: Target, call: str) -> Sequence[Permit]:
         return self._of(target, "permits_by_call", "AND call = ? ORDER BY number", call)
 
-    def place_of(self, target: Target, queue: bytes) -> Permit | None:
-        return next(iter(self._of(target, "permits_wanted", "AND state > 1 AND queue = ?", queue)), None)
+    def place_of(self, target: Target, queue: bytes, around: Sequence[int]) -> Permit | None:
+        which = "AND state > 1 AND queue = ? AND around = ? ORDER BY number"
+        return next(iter(self._of(target, "permits_wanted", which, queue, " ".join(map(str, around)))), None)
+
+    def waiters_of(self, target: Target, limit: int) -> Sequence[Permit]:
+        which = "AND state > 1 AND +state = 3 AND concurrency ORDER BY around = '', number LIMIT ?"
+        return self._of(target, "permits_wanted", which, limit)
 
     def awaited_limit(self, target: Target) -> str:
         """Return the name of a limit at which an agent waits, or ""."""

@@ -1,0 +1,151 @@
+"""What a wait for a permit does to the steps around it, to other waiters, and to its worker."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+
+import pytest
+
+import tallystick
+from tallystick import Conflict, Limit, Reason
+from tallystick.workflows import places
+from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+
+pytestmark = pytest.mark.slow
+
+MUTEX = Limit("mutex", concurrency=1)
+
+
+@tallystick.step(limit=MUTEX, limit_key="key")
+async def locked(key, seconds=1):
+    await asyncio.sleep(seconds)
+    happened.append(key)
+
+
+@tallystick.workflow
+async def locking(agent, key, seconds=1):
+    await locked(key, seconds)
+
+
+@tallystick.step(timeout_s=10, attempts=1)
+async def timed_around(own_s):
+    await asyncio.sleep(own_s)
+    await asyncio.gather(locked("a"), locked("a"))
+    await asyncio.sleep(own_s)
+
+
+@tallystick.workflow
+async def timing(agent, own_s):
+    await asyncio.gather(locked("a", 60), timed_around(own_s))
+
+
+@pytest.mark.parametrize("function", [timing, timing.function])
+@simulated()
+async def test_an_outer_timeout_counts_everything_but_the_wait(cluster, client, function):
+    await client.agent("quick").run(function, 3)
+    with pytest.raises(TimeoutError, match="took longer than 10 s"):
+        await client.agent("slow").run(function, 6)
+    assert happened == ["a"] * 6
+
+
+@tallystick.workflow
+async def nesting(agent, pairs, in_child=False):
+    async def nest(outer, inner):
+        try:
+            async with agent.limit(MUTEX, key=outer):
+                await agent.sleep(5, key=outer)
+                if in_child:
+                    await (await agent.client.agent(f"child/{outer}").start(locking, inner)).result()
+                else:
+                    await locked(inner)
+        except Conflict as error:
+            return error.reason.name
+        return "done"
+
+    return await asyncio.gather(*itertools.starmap(nest, pairs))
+
+
+@pytest.mark.parametrize(
+    ("runs", "in_child", "refusals"),
+    [
+        ([["ab"], ["ba"]], False, 1),
+        ([["ab"], ["bc"], ["ca"]], False, 1),
+        ([["ab"], ["ba"]], True, 1),
+        ([["xa", "yb", "ab", "ba"]], False, 1),
+        ([["ab"], ["bc"], ["cd"]], False, 0),
+    ],
+)
+@simulated()
+async def test_one_call_in_a_circle_of_limits_is_refused(cluster, client, runs, in_child, refusals):
+    async with client.worker(nesting, locking):
+        started = [await client.agent(pairs[0]).start(nesting, pairs, in_child) for pairs in runs]
+        ends = [end for run in started for end in await run.result(timeout_s=60)]
+    assert [end for end in ends if end != "done"] == [Reason.RUN_CIRCLE.name] * refusals
+    assert [each async for each in client.permits()] == []
+
+
+@tallystick.workflow
+async def with_background_task(agent, pause_s, awaits_it):
+    async with agent.limit(MUTEX, key="task"):
+        tasks = asyncio.gather(locked("task"), locked("task"))
+        await agent.sleep(pause_s)
+        await note("block")
+        if awaits_it:
+            await tasks
+    await tasks
+
+
+@pytest.mark.parametrize("pause_s", [0, 60])
+@simulated()
+async def test_a_background_task_is_refused_only_if_its_block_awaits_it(cluster, client, pause_s):
+    async with asyncio.timeout(200):
+        await client.agent("a").run(with_background_task, pause_s, awaits_it=False)
+        with pytest.raises(Conflict, match="wait forever"):
+            await client.agent("b").run(with_background_task, pause_s, awaits_it=True)
+    assert happened == ["block", "task", "task", "block"]
+
+
+@tallystick.step
+async def around_locked(key, count):
+    await asyncio.gather(*(locked(key, 5) for _ in range(count)))
+
+
+@tallystick.workflow
+async def of_customer(agent, key, count, is_nested):
+    await (around_locked if is_nested else around_locked.__wrapped__)(key, count)
+
+
+@pytest.mark.parametrize(("count", "is_nested", "parked"), [(2, False, 0), (10, False, 9), (1, True, 9), (2, True, 9)])
+@simulated()
+async def test_waiting_runs_leave_their_worker_to_others(cluster, client, monkeypatch, count, is_nested, parked):
+    monkeypatch.setattr(places, "PARKED_RUNS", parked)
+    runs = [await client.agent(f"big{n}").start(of_customer, "big", count, is_nested) for n in range(4)]
+    await client.agent("small").start(locking, "small")
+    async with client.worker(of_customer, locking, concurrency=2):
+        for run in runs:
+            await run.result(timeout_s=300)
+    assert happened == ["small"] + ["big"] * 4 * count
+
+
+@tallystick.workflow
+async def heavy_after_a_permit(agent):
+    await around_locked("light", 1)
+    await note("begins")
+    await asyncio.sleep(30)
+    await note("ends")
+
+
+@pytest.mark.parametrize("parked", [1, 9])
+@simulated()
+async def test_a_parked_run_continues_only_in_a_free_place(cluster, client, monkeypatch, parked):
+    monkeypatch.setattr(places, "PARKED_RUNS", parked)
+    runs = [await client.agent(f"a{n}").start(heavy_after_a_permit) for n in range(5)]
+    async with client.worker(heavy_after_a_permit, concurrency=2):
+        await has_happened("begins")
+        assert [await run.status() for run in runs].count("running") == min(5, 2 + parked)
+        await (cancelled := runs.pop(2)).cancel()
+        for run in runs:
+            await run.result(timeout_s=300)
+        await has_status(cancelled, "cancelled")
+    assert max(itertools.accumulate((each == "begins") - (each == "ends") for each in happened)) == 2
