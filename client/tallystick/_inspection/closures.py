@@ -25,20 +25,23 @@ def file_of(function: object) -> str:
 
 
 def lambda_text(function: object) -> str:
-    """Return the source of a lambda without its layout, or "" for another object or if the source is missing."""
+    """Return the source of a lambda without its layout, or "" if its line and parameters don't identify one."""
     if not inspect.isfunction(function) or function.__name__ != "<lambda>":
         return ""
     source = "".join(linecache.getlines(file_of(function), function.__globals__))
-    return _lambdas_by_line(source).get(function.__code__.co_firstlineno, "")
+    place = function.__code__.co_firstlineno, frozenset(inspect.signature(function).parameters)
+    return _lambdas_by_place(source).get(place, "")
 
 
 @lru_cache(maxsize=32)
-def _lambdas_by_line(source: str) -> dict[int, str]:
-    found: dict[int, str] = {}
+def _lambdas_by_place(source: str) -> dict[tuple[int, frozenset[str]], str]:
+    found: dict[tuple[int, frozenset[str]], str] = {}
     with suppress(SyntaxError, ValueError):
         for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.Lambda):  # Versions of Python choose different quotes.
-                found[node.lineno] = found.get(node.lineno, "") + ast.unparse(node).replace('"', "'")
+            if isinstance(node, ast.Lambda):
+                place = node.lineno, frozenset(each.arg for each in ast.walk(node.args) if isinstance(each, ast.arg))
+                text = ast.unparse(node).replace('"', "'")  # Versions of Python choose different quotes.
+                found[place] = text if found.get(place, text) == text else ""
     return found
 
 

@@ -15,9 +15,9 @@ from tallystick.errors import Invalid
 from tallystick.runs.pitfalls import plain_fields
 
 
-def name_of(function: object) -> str:
-    """Return the name of a function, or "" for another callable."""
-    return getattr(_unbound(function), "__name__", "")
+def name_of(function: object, *, by_text: bool = True) -> str:
+    """Return the name of a function, the text of a lambda if it is known, or "" for another callable."""
+    return (by_text and lambda_text(_unbound(function))) or getattr(_unbound(function), "__name__", "")
 
 
 def plain_inputs(function: object) -> dict[str, str]:
@@ -25,17 +25,16 @@ def plain_inputs(function: object) -> dict[str, str]:
     return plain_fields(SimpleNamespace(**_inputs(function)))
 
 
-def fingerprint(function: object) -> dict[str, str]:
-    """Return digests of all `values` of a function, including objects, and of its text if it is a `lambda`.
+def fingerprint(function: object) -> str:
+    """Return a digest of all values of a function, including objects and other functions.
 
-    They don't identify an edit, since a new field or a renamed variable would then make the same edit again.
+    It doesn't identify an edit, since a new field or a renamed variable would then make the same edit again.
     """
     parts: list[JSON] = []
     for value in _inputs(function).values():
         with suppress(Invalid, TypeError, ValueError, RuntimeError):
-            parts.append(digest_of(to_json(value)))
-    text = lambda_text(_unbound(function))
-    return {"values": digest_of(parts), "lambda": text and digest_of(text)}
+            parts.append((callable(value) and name_of(value)) or digest_of(to_json(value)))
+    return digest_of(parts)
 
 
 def _unbound(function: object) -> object:

@@ -80,7 +80,12 @@ class RunEdits:
         if not callable(function):
             raise Invalid("agent.edit_context needs a function that gets the context", metadata={"field": "function"})
         scope, replay = cast("Scope", CURRENT.get()), execution.run.replay
-        own = fingerprint(function) if key == "" else {}
+        label, own = name_of(function, by_text=key == ""), fingerprint(function) if key == "" else ""
+        if key == "" and label == "<lambda>":
+            raise Invalid(
+                f"a replay could not recognize the lambda that edits context {name!r}, because it has no source file "
+                "or shares its line with another lambda. Give the edit a `key`, or write the function with `def`"
+            )
 
         def watched(draft: Draft) -> object:
             before = plain_inputs(function)
@@ -103,17 +108,11 @@ class RunEdits:
 
         # The next attempt at a step may have got another answer from its model, and must not add that as well.
         inputs: list[JSON] = [] if key != "" or scope.inside else [*plain_inputs(function).values()]
-        identity: JSON = [name, name_of(function), key, inputs]
+        identity: JSON = [name, label, key, inputs]
         if scope.inside:
             _check_one_task(scope, digest_of(identity))
         made = cast("dict[str, JSON]", await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name))
-        if own.get("lambda") and made.get("lambda") and made["lambda"] != own["lambda"]:
-            raise Invalid(
-                f"workflow {execution.run.workflow} edits context {name!r} with a lambda, but the run has stored the "
-                "edit of a different lambda in its place. Give a new edit a `key`, or restore the text of a lambda "
-                "that you have rewritten. Then retry the run"
-            )
-        if own and made.get("values") != own["values"]:
+        if own and made["values"] != own:
             warn_once(
                 f"workflow {execution.run.workflow} skips an edit of context {name!r}, because it takes it for a "
                 "stored edit that had other values. If these are different edits, one is lost and another may "
@@ -122,7 +121,7 @@ class RunEdits:
         return made["result"]
 
     async def _edit_once(
-        self, execution: Execution, key: str, name: str, function: Callable[[Draft], object], own: dict[str, str]
+        self, execution: Execution, key: str, name: str, function: Callable[[Draft], object], own: str
     ) -> JSON:
         """Return the result and the fingerprint of the function that has made the edit. `own` is that of this one."""
         notes = execution.run.replay.notes
@@ -138,7 +137,7 @@ class RunEdits:
             except Exception:
                 self._writers.keep(name, unused)
                 raise
-            result: JSON = {"result": returned, **own}
+            result: JSON = {"result": returned, "values": own}
             refusal = None
             if update:
                 request = context_pb2.EditForRunRequest(

@@ -1558,6 +1558,7 @@ class OutputBatch(_message.Message):
     EVENTS_FIELD_NUMBER: _builtins.int
     READ_SEQ_FIELD_NUMBER: _builtins.int
     DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     batch: _builtins.int
@@ -1570,6 +1571,10 @@ class OutputBatch(_message.Message):
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___OutputEvent]: ...
+    @_builtins.property
+    def condition(self) -> Global___ValueCondition:
+        """the nodes record when this is next met, whether or not the run is suspended"""
+
     def __init__(
         self,
         *,
@@ -1580,10 +1585,11 @@ class OutputBatch(_message.Message):
         events: _abc.Iterable[Global___OutputEvent] | None = ...,
         read_seq: _builtins.int = ...,
         deadline_unix_ms: _builtins.int = ...,
+        condition: Global___ValueCondition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "condition", b"condition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "batch", b"batch", "deadline_unix_ms", b"deadline_unix_ms", "epoch", b"epoch", "events", b"events", "number", b"number", "read_seq", b"read_seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "batch", b"batch", "condition", b"condition", "deadline_unix_ms", b"deadline_unix_ms", "epoch", b"epoch", "events", b"events", "number", b"number", "read_seq", b"read_seq"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1813,7 +1819,7 @@ class CompareValueResponse(_message.Message):
     value: _builtins.bytes
     """JSON; empty unless it meets the condition"""
     came_unix_ms: _builtins.int
-    """the earliest time at which the suspended run could have got the value; 0: unknown"""
+    """when the leader saw the run's condition met; 0: it has not"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 import orjson
 
@@ -17,9 +17,11 @@ from tallystick._model.log import Consistency
 from tallystick._model.value_digest import value_digest
 from tallystick._shared.calls import calls_of
 from tallystick.errors import Invalid, NotFound, Reason, Unavailable
+from tallystick.runs.contestants import contestants_in
 from tallystick.runs.notes import EXISTED
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final, mark_ordinary
+from tallystick.runs.scope import CURRENT, Scope
 from tallystick.v1 import workflow_pb2 as pb
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.store import WorkflowStore, milliseconds
@@ -31,6 +33,8 @@ _UPGRADE_MS: Final = 10_000
 """How often a run looks whether all nodes know this wait."""
 _LOOK_AGAIN_S: Final = 0.1
 """The pause after a false alarm, such as that of a node which is behind."""
+_LAST_LOOK_MS: Final = 250
+"""The look of a worker that has waited until the deadline may take this long."""
 
 
 class WaitTarget(Protocol):
@@ -64,8 +68,17 @@ async def wait_for(
     condition = pb.ValueCondition(name=target.name, branch=branch, path=path, digest=digest, differs=equals is ...)
     identity: JSON = [target.name, branch, path, digest.hex(), condition.differs]
     timeout_s = None if timeout_s is None else milliseconds("timeout_s", timeout_s) / 1000
-    look, came = partial(_value, execution, condition), partial(_came, execution, condition)
-    return await execution.waits.recorded(WAIT_FOR, identity, timeout_s, look, came)
+    first: list[pb.CompareValueResponse] = []
+
+    async def begin() -> None:
+        if (await store.get(execution.agent[1], execution.id, is_brief=True)).can_wait_for_values:
+            first.append(await compare(store, condition))
+            condition.has_existed = first[0].exists
+            await execution.waits.record_when_met(condition)
+
+    is_timed = bool(timeout_s or contestants_in(cast("Scope", CURRENT.get())))
+    look, came = partial(_value, execution, condition, first, is_timed=is_timed), partial(_came, execution, condition)
+    return await execution.waits.recorded(WAIT_FOR, identity, timeout_s, look, came, begin)
 
 
 async def compare(store: WorkflowStore, condition: pb.ValueCondition, run: int = 0) -> pb.CompareValueResponse:
@@ -81,22 +94,33 @@ async def _came(execution: Execution, condition: pb.ValueCondition) -> int:
     return 0
 
 
-async def _value(execution: Execution, condition: pb.ValueCondition, wait: Wait) -> JSON:
+async def _value(
+    execution: Execution,
+    condition: pb.ValueCondition,
+    first: list[pb.CompareValueResponse],
+    wait: Wait,
+    *,
+    is_timed: bool,
+) -> JSON:
+    """Wait for the value. `first` has the comparison from before the deadline was set, if this execution set it."""
     await _until_upgraded(execution, wait)
     store, notes, key = execution.store, execution.run.replay.notes, digest_of([wait.call, execution.retries])
     what = f"{'agent' if condition.branch else 'context'} {condition.name!r}"
     is_over, pause_s = wait.until_unix_ms == 0, 0.0
     while True:
         has_existed = notes.get(EXISTED, key) if condition.branch else has_used(execution, condition.name)
-        found = await compare(store, condition, execution.number)
+        is_first = bool(first)
+        found = first.pop() if first else await compare(store, condition, execution.number)
         if has_existed and not found.exists:
             reason = Reason.AGENT_NOT_FOUND if condition.branch else Reason.CONTEXT_NOT_FOUND
             raise NotFound(f"{what} was deleted while run {execution.id!r} waited for it", reason=reason)
         if found.exists and not condition.branch:
             context = await store.calls.client.describe_context(condition.name, consistency=Consistency.LINEARIZABLE)
             await record_use(execution, condition.name, context.guid)
-        if found.value and not await execution.waits.is_late(wait, found.came_unix_ms):
-            return decode(found.value)
+        if found.value:
+            came_unix_ms = 0 if is_first else found.came_unix_ms or await execution.waits.now_unix_ms()
+            if not await execution.waits.is_late(wait, came_unix_ms - (_LAST_LOOK_MS if pause_s else 0)):
+                return decode(found.value)
         if is_over or found.value:
             error = TimeoutError(f"{what} did not get the awaited value at {condition.path!r} in time")
             mark_final(error)
@@ -104,6 +128,8 @@ async def _value(execution: Execution, condition: pb.ValueCondition, wait: Wait)
         if found.exists and condition.branch and not has_existed:
             notes.add(EXISTED, key, {})
         condition.has_existed = found.exists
+        if is_timed and not is_first:
+            await execution.waits.record_when_met(condition)
         look = partial(_changed, store, condition, pause_s)
         is_over, pause_s = not await execution.waits.waiting(replace(wait, condition=condition), look), _LOOK_AGAIN_S
 

@@ -86,6 +86,12 @@ class Waits:
         # The node that has stored it may have had a wrong clock, which must end no wait early.
         return 0 < (until_unix_ms := wait.until_unix_ms or 0) < unix_ms and until_unix_ms < await self.now_unix_ms()
 
+    async def record_when_met(self, condition: workflow_pb2.ValueCondition) -> None:
+        """Let the nodes record when a condition is next met, since this worker may be gone by then."""
+        request, run = workflow_pb2.AddOutputRequest(), self._stored
+        request.batches.add(agent=self._store.ref(run.agent), number=run.number, epoch=run.epoch, condition=condition)
+        await self._store.write(lambda stub: stub.AddOutput, request)
+
     async def recorded(
         self,
         label: str,
@@ -93,10 +99,13 @@ class Waits:
         timeout_s: float | None,
         look: Callable[[Wait], Awaitable[JSON]],
         came: _Came = None,
+        begin: Callable[[], Awaitable[None]] | None = None,
     ) -> JSON:
-        """Return the kept outcome of a wait, or keep that of `look`."""
+        """Return the kept outcome of a wait, or keep that of `look`. `begin` is called before a deadline is set."""
 
         async def make(call: Call) -> JSON:
+            if begin and timeout_s and self._replay.notes.get(WAIT, call.key) is None:
+                await begin()
             try:
                 outcome = await look(await self._wait_of(call, timeout_s, came))
             except RunCancelled:  # A cancel reaches the children too, and their end may be the first news of it.

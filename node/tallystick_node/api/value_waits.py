@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator
 
 from tallystick.v1 import workflow_pb2 as pb
 from tallystick_node.core import checks, limits
@@ -36,11 +36,6 @@ async def compare(values: ValueChanges, request: pb.ValueRequest, timeout_s: flo
     value = canonical_json(content.value_at(condition.path)) if content.meets(condition) else b""
     checks.check_bytes("the awaited value", value, limits.RUN_VALUE_BYTES)
     return pb.CompareValueResponse(exists=content.exists, value=value)
-
-
-def came_unix_ms(condition: pb.ValueCondition, mark: Sequence[int]) -> int:
-    """Return the time of a value by `Mark.WOKEN_BY_VALUE`, or 0. Other values follow the one that woke the run."""
-    return mark[0] + (mark[1] != condition_of(condition).number) if mark else 0
 
 
 async def watch(values: ValueChanges, changes: WorkflowChanges, request: pb.ValueRequest) -> AsyncGenerator[bool, None]:

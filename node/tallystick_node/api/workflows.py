@@ -366,7 +366,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     @calls.unary
     async def AddOutput(self, request: pb.AddOutputRequest, context: Context) -> pb.AddOutputResponse:
         checks.check_count("batches", len(request.batches), limits.OUTPUT_BATCHES)
-        if not self._is_upgraded and any(each.read_seq for each in request.batches):
+        if not self._is_upgraded and any(each.read_seq or each.condition.name for each in request.batches):
             await self._log.catch_up(calls.timeout_s(context))
         now = self._log.unix_ms()
         commands = [
@@ -380,6 +380,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                     _events(each.events),
                     each.read_seq if self._is_upgraded else 0,
                     each.deadline_unix_ms if self._is_upgraded else 0,
+                    value_waits.condition_of(each.condition).text if each.condition.name else "",
                 ),
                 "",
             )
@@ -418,8 +419,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         response = await value_waits.compare(self._values, request, calls.timeout_s(context))
         run = self._read(lambda: self._rows.run_numbered(min(request.run, MAX_INTEGER))) if response.value else None
         if run is not None and run.namespace == request.namespace:
-            mark = self._read(lambda: self._rows.mark(run.number, records.Mark.WOKEN_BY_VALUE))
-            response.came_unix_ms = value_waits.came_unix_ms(request.condition, mark)
+            text = value_waits.condition_of(request.condition).text
+            response.came_unix_ms = self._read(lambda: self._rows.met_unix_ms(run.number, text))
         response.header.CopyFrom(self._headers.make())
         return response
 

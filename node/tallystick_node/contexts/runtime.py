@@ -27,7 +27,7 @@ from tallystick_node.contexts.services.maintenance import ContextMaintenance
 from tallystick_node.contexts.services.queries import DocumentQueries
 from tallystick_node.contexts.services.reconciler import ContextReconciler
 from tallystick_node.contexts.services.registry import ContextRegistry
-from tallystick_node.contexts.services.run_edits import RunEdits
+from tallystick_node.contexts.services.run_edits import RunEditService
 from tallystick_node.contexts.services.verification import ReplicaVerification
 from tallystick_node.contexts.worker.limits import START_S
 from tallystick_node.core.contexts import ContextChange, ContextEvent
@@ -115,7 +115,7 @@ class ContextRuntime:
             registry, DocumentQueries(self.hub), self.exchange.compare, voters, cluster.version
         )
         self.maintenance = ContextMaintenance(self.exchange, cluster.version)
-        self.run_edits = RunEdits(
+        self.run_edits = RunEditService(
             registry, self.merged, self.hub, self.exchange.compare, self.exchange.fetch_edits, voters, cluster.version
         )
         self.awaited = AwaitedValues(registry, self.merged, self.hub, self.run_edits)

@@ -210,6 +210,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
             Since.WORKFLOWS,
             read_seq=Since.RUN_LIFECYCLE,
             deadline_unix_ms=Since.RUN_LIFECYCLE,
+            condition=Since.VALUE_WAITS,
         ),
         _command(inbox.SendMessage, inbox.send, Since.WORKFLOWS, for_run=Since.RUN_LIFECYCLE),
         _command(inbox.TakeMessage, inbox.take, Since.WORKFLOWS),

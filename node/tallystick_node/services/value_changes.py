@@ -175,18 +175,21 @@ class ValueChanges:
         try:
             try:
                 async with asyncio.timeout(_TIMEOUT_S):
-                    due = list(filter((await self.read(source, list(conditions))).wakes, conditions))
+                    content = await self.read(source, list(conditions))
+                due = {each: not content.meets(each) for each in conditions if content.wakes(each)}
             except Refused:  # The content can't be read, and the runs get that error when they look themselves.
-                due = list(conditions)
-            await self._wake(source.namespace, {each.text: conditions[each] for each in due})
+                due = dict.fromkeys(conditions, False)
+            await self._wake(
+                source.namespace, [(each.text, due[each]) for each in due for _ in range(conditions[each])]
+            )
         except (TallystickError, TimeoutError) as error:
             log.debug("could not wake waiting runs; retrying", extra={"event": "runs_not_woken", "why": str(error)})
             self._changed.add(source)
 
-    async def _wake(self, namespace: str, counts: dict[str, int]) -> None:
-        """Wake so many runs for each condition, in entries that don't hold up the nodes for long."""
-        texts = [text for text, count in counts.items() for _ in range(count)]
-        for at in range(0, len(texts), limits.RUNS_WOKEN_AT_ONCE):
-            some = dict.fromkeys(texts[at : at + limits.RUNS_WOKEN_AT_ONCE])
-            commands = [(WakeRuns(self._log.unix_ms(), namespace, text), "") for text in some]
+    async def _wake(self, namespace: str, waits: list[tuple[str, bool]]) -> None:
+        """Wake a run for each condition and `is_unmet`, in entries that don't hold up the nodes for long."""
+        now = self._log.unix_ms()
+        for at in range(0, len(waits), limits.RUNS_WOKEN_AT_ONCE):
+            some = dict.fromkeys(waits[at : at + limits.RUNS_WOKEN_AT_ONCE])
+            commands = [(WakeRuns(now, namespace, *each), "") for each in some]
             await self._log.submit_all(commands, _TIMEOUT_S, RunsResult)

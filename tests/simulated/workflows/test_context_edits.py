@@ -252,3 +252,23 @@ async def test_the_cleanup_of_a_cancelled_run_follows_its_interrupted_edit(clust
     async with killed_in_edit(cluster, client, edit_and_clean_up, was_sent=was_sent) as run:
         await run.cancel()
     assert (await content(client))["findings"] == ["disk", "end"]
+
+
+@tallystick.workflow
+async def is_cleaning_up(agent):
+    try:
+        await agent.now()
+    finally:
+        try:
+            await agent.edit_context("plan", add_finding)
+        except asyncio.CancelledError:
+            happened.append("interrupted")
+            raise
+
+
+@simulated(contexts=True)
+async def test_a_cancel_that_comes_during_the_cleanup_is_raised_by_its_edit(cluster, client):
+    async with killed_in_edit(cluster, client, is_cleaning_up, was_sent=False) as run:
+        await run.cancel()
+        happened.clear()
+    assert (await run.status(), happened[-1], await content(client)) == ("cancelled", "interrupted", {})

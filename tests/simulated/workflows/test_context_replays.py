@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 import pytest
@@ -67,22 +68,56 @@ async def edits_carelessly(agent):
     if not happened:
         await agent.edit_context("plan", lambda plan: add_item("failed", plan))
         raise ConnectionError
-    await agent.edit_context("plan", lambda plan: add_item("done", plan), key=happened[-1])
+    await agent.edit_context("plan", lambda plan: add_item("done", plan))
     seen = []
     await agent.edit_context("plan", lambda plan: seen.extend(plan.list("items")))
 
 
 @simulated(contexts=True)
-async def test_another_lambda_needs_a_key_and_a_changed_variable_gets_a_warning(cluster, client, caplog):
+async def test_another_lambda_and_a_changed_variable_get_warnings(cluster, client, caplog):
     with pytest.raises(ConnectionError):
-        await client.agent("ann").run(edits_carelessly)
-    happened.append("")
-    with pytest.raises(tallystick.Invalid, match="a different lambda"):
         await client.agent("ann").run(edits_carelessly)
     happened.append("done")
     await client.agent("ann").run(edits_carelessly)
     assert await client.stored_context("plan").to_json() == {"items": ["failed", "done"]}
     assert "changed seen" in caplog.text
+    assert "may happen twice" in caplog.text
+
+
+@tallystick.workflow(strict=True)
+async def edits_with_rewritten_lambda(agent):
+    happened.append("began")
+    if len(happened) == 1:
+        await agent.edit_context("plan", lambda plan: add_item("old", plan))
+    else:
+        await agent.edit_context("plan", lambda plan: add_item("new", plan))
+    await agent.sleep(5)
+    return (await agent.read_context("plan"))["items"]
+
+
+@pytest.mark.parametrize(("decision", "items"), [("keep", ["old"]), ("repeat", ["old", "new"])])
+@simulated(contexts=True)
+async def test_a_rewritten_lambda_holds_a_strict_run(cluster, client, decision, items):
+    async with client.worker(edits_with_rewritten_lambda):
+        run = await client.agent("ann").start(edits_with_rewritten_lambda)
+        await asyncio.sleep(20)
+        await run.resolve(decision)
+        assert await run.result() == items
+
+
+@tallystick.workflow
+async def edits_with_unknown_lambdas(agent):
+    on_one_line = [lambda plan: add_item(1, plan), lambda plan: add_item(2, plan)]
+    for number, function in enumerate([*on_one_line, eval("lambda plan: add_item(3, plan)")]):  # noqa: S307
+        with pytest.raises(tallystick.Invalid, match="could not recognize the lambda"):
+            await agent.edit_context("plan", function)
+        await agent.edit_context("plan", function, key=str(number))
+    return await agent.edit_context("plan", lambda plan: sorted(plan.list("items"), key=lambda item: -item))
+
+
+@simulated(contexts=True)
+async def test_a_lambda_whose_text_is_unknown_needs_a_key(cluster, client):
+    assert await client.agent("ann").run(edits_with_unknown_lambdas) == [3, 2, 1]
 
 
 @tallystick.workflow

@@ -12,7 +12,7 @@ from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
 from tallystick_node.services.value_changes import ValueChanges
 from tallystick_node.versions import Since
-from tests.simulated.workflows.harness import happened, has_status, note, simulated
+from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, note, simulated
 
 pytestmark = pytest.mark.slow
 KINDS = pytest.mark.parametrize("kind", ["context", "agent"])
@@ -210,3 +210,34 @@ async def test_the_time_of_a_value_decides_if_no_worker_runs_at_the_deadline(clu
         assert await race.result() == ("timer" if is_late else "value")
         (outcome,) = await asyncio.gather(wait.result(), return_exceptions=True)
         assert isinstance(outcome, TimeoutError) if is_late else outcome == 1
+
+
+@pytest.mark.parametrize("awake_by", ["creation", "kill"])
+@pytest.mark.parametrize("is_late", [False, True])
+@simulated(contexts=True)
+async def test_the_time_of_a_value_also_decides_for_a_run_that_is_awake(cluster, client, awake_by, is_late):
+    async with killed_afterwards(cluster, waits_for_value, races_a_timer):
+        wait = await client.agent("ann").start(waits_for_value, "agent", {"equals": 1, "timeout_s": 30})
+        race = await client.agent("bob").start(races_a_timer, "agent")
+        await asyncio.sleep(1 if awake_by == "kill" else 5)
+    await put(client, "agent", 0)
+    await asyncio.sleep(40 if is_late else 5)
+    await put(client, "agent", 1)
+    await asyncio.sleep(40)
+    async with client.worker(waits_for_value, races_a_timer):
+        assert await race.result() == ("timer" if is_late else "value")
+        (outcome,) = await asyncio.gather(wait.result(), return_exceptions=True)
+        assert isinstance(outcome, TimeoutError) if is_late else outcome == 1
+
+
+@simulated(contexts=True)
+async def test_a_short_wait_gets_a_value_that_is_there_and_leaves_nothing_to_compare(cluster, client, monkeypatch):
+    await put(client, "agent", 1)
+    assert await client.agent("ann").run(waits_for_value, "agent", {"equals": 1, "timeout_s": 0.001}) == 1
+    with pytest.raises(TimeoutError):
+        await client.agent("bob").run(waits_for_value, "agent", {"equals": 2, "timeout_s": 1})
+    read, reads = ValueChanges.read, []
+    monkeypatch.setattr(ValueChanges, "read", lambda *args: reads.append(args) or read(*args))
+    await put(client, "agent", 3)
+    await asyncio.sleep(5)
+    assert not reads

@@ -176,11 +176,11 @@ SAMPLES = [
     runs.EndRun(7, AGENT, 2, 3, RunStatus.FAILED, b"[1]", 4, ("s2", "s1"), "me", True),
     runs.CancelRun(7, AGENT, "r", True, "me", True),
     runs.PassOnChanges(7),
-    conditions.WakeRuns(7, "demo", "c1"),
+    conditions.WakeRuns(7, "demo", "c1", is_unmet=True),
     runs.RetryRun(7, AGENT, "r", 2),
     runs.ResumeRuns(7),
     runs.RemoveEndedRuns(7, 2, 3, True),
-    output.AddOutput(7, AGENT, 2, 3, 4, (OutputEvent(OutputKind.USAGE, "s", 5, b'{"tokens":6}'),), 7, 8),
+    output.AddOutput(7, AGENT, 2, 3, 4, (OutputEvent(OutputKind.USAGE, "s", 5, b'{"tokens":6}'),), 7, 8, "c1"),
     inbox.SendMessage(7, AGENT, "key", b"[1]", "me", "token"),
     inbox.TakeMessage(7, AGENT, 2, 3, "s", step_begun_mutation("s", 1, b"", ""), TAKEN, "me", 4),
     permits.AskPermit(

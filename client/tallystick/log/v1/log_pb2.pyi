@@ -2364,17 +2364,20 @@ class WakeRuns(_message.Message):
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
     CONDITION_FIELD_NUMBER: _builtins.int
+    IS_UNMET_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     condition: _builtins.str
+    is_unmet: _builtins.bool
     def __init__(
         self,
         *,
         namespace: _builtins.str = ...,
         condition: _builtins.str = ...,
+        is_unmet: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "is_unmet", b"is_unmet", "namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2455,11 +2458,13 @@ class AddOutput(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     BATCH_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
     READ_SEQ_FIELD_NUMBER: _builtins.int
     DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     batch: _builtins.int
+    condition: _builtins.str
     read_seq: _builtins.int
     deadline_unix_ms: _builtins.int
     @_builtins.property
@@ -2474,12 +2479,13 @@ class AddOutput(_message.Message):
         epoch: _builtins.int = ...,
         batch: _builtins.int = ...,
         events: _abc.Iterable[Global___OutputEvent] | None = ...,
+        condition: _builtins.str = ...,
         read_seq: _builtins.int = ...,
         deadline_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "deadline_unix_ms", b"deadline_unix_ms", "epoch", b"epoch", "events", b"events", "number", b"number", "read_seq", b"read_seq", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "condition", b"condition", "deadline_unix_ms", b"deadline_unix_ms", "epoch", b"epoch", "events", b"events", "number", b"number", "read_seq", b"read_seq", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

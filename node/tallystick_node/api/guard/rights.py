@@ -247,7 +247,8 @@ def _with_runs(needs: Needs, namespace_of: Callable[[Any], str] = lambda request
 
 
 def _add_output(request: Any) -> Sequence[Need]:
-    return [need for batch in request.batches for need in _agent(WRITE)(batch)]
+    awaited = [_condition(each.agent.namespace, each.condition) for each in request.batches if each.condition.name]
+    return [need for batch in request.batches for need in _agent(WRITE)(batch)] + awaited
 
 
 def _refused_append(error: Denied) -> state_pb2.AppendStreamResponse:

@@ -10,14 +10,16 @@ from tallystick_node.contexts.ids import Caller, ContextId
 from tallystick_node.contexts.services.documents import DocumentService
 from tallystick_node.contexts.services.queries import DocumentQueries
 from tallystick_node.contexts.services.registry import ContextRegistry
-from tallystick_node.contexts.services.run_edits import RunEdits
+from tallystick_node.contexts.services.run_edits import RunEditService
 from tallystick_node.core.workflows.conditions import Source
 
 
 class AwaitedValues:
     """Reads the contexts that runs wait for."""
 
-    def __init__(self, registry: ContextRegistry, documents: DocumentService, hub: DocumentHub, runs: RunEdits) -> None:
+    def __init__(
+        self, registry: ContextRegistry, documents: DocumentService, hub: DocumentHub, runs: RunEditService
+    ) -> None:
         self._registry, self._documents, self._hub, self._runs = registry, documents, hub, runs
         self._queries = DocumentQueries(hub)
 

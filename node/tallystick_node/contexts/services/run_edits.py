@@ -38,7 +38,7 @@ _AGREE_S: Final = 0.1
 _NO_UPDATE: Final = b"\x00\x00"
 
 
-class RunEdits:
+class RunEditService:
     """Serves `ReadForRun` and `EditForRun`.
 
     Args:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -11,7 +10,7 @@ import orjson
 from tallystick_node.core import limits
 from tallystick_node.core.types import Applied
 from tallystick_node.core.workflows.queues import make_due
-from tallystick_node.core.workflows.records import Mark, Wait, WaitKind
+from tallystick_node.core.workflows.records import RunStatus, Wait, WaitKind
 from tallystick_node.core.workflows.runs import RunsResult
 
 if TYPE_CHECKING:
@@ -50,31 +49,34 @@ class Condition(NamedTuple):
         """The name of its `Wait`."""
         return orjson.dumps(list(self)).decode()
 
-    @property
-    def number(self) -> int:
-        """Distinguishes it from the other conditions of a run, whether or not its source exists."""
-        return int.from_bytes(hashlib.sha256(self._replace(has_existed=True).text.encode()).digest()[:6])
-
     def source(self, namespace: str) -> Source:
         return Source(namespace, self.name, self.branch)
 
 
 @dataclass(frozen=True, slots=True)
 class WakeRuns:
-    """Wake some of the runs that wait for a condition. They compare again, so a late command does no harm."""
+    """Wake some of the runs that wait for a condition. They compare again, so a late command does no harm.
+
+    A condition outlasts the suspension, so that a run which is queued or has lost its worker also learns when it was
+    met. With `is_unmet`, its source was only created or deleted.
+    """
 
     time_unix_ms: int
     namespace: str
     condition: str
+    is_unmet: bool = False
 
     def check(self) -> None:
         """Only a node makes this command."""
 
 
 def wake_runs(tables: Tables, command: WakeRuns) -> Applied:
-    wait = Wait(WaitKind.VALUE, command.condition)
-    for run in tables.workflows.waiting_for(command.namespace, wait, limits.RUNS_WOKEN_AT_ONCE):
-        mark = command.time_unix_ms, Condition.of(command.condition).number
-        tables.workflows.save_mark(run, Mark.WOKEN_BY_VALUE, mark)
-        make_due(tables, run, command.time_unix_ms)
+    rows, wait, condition = tables.workflows, Wait(WaitKind.VALUE, command.condition), Condition.of(command.condition)
+    for run in rows.waiting_for(command.namespace, wait, limits.RUNS_WOKEN_AT_ONCE):
+        if command.is_unmet:
+            rows.add_condition(run, condition._replace(has_existed=not condition.has_existed).text)
+        else:
+            rows.mark_met(run, command.condition, command.time_unix_ms)
+        if run.status is RunStatus.WAITING:
+            make_due(tables, run, command.time_unix_ms)
     return Applied(RunsResult())

@@ -36,6 +36,7 @@ class AddOutput:
 
     `read_seq` is a state that the run has read, plus 1. Retention keeps that state while the run is open.
     `deadline_unix_ms` begins the time limit of a run that was claimed while the clocks disagreed.
+    `condition` is the text of a `Condition` that the run begins to wait for.
     """
 
     time_unix_ms: int
@@ -46,6 +47,7 @@ class AddOutput:
     events: tuple[OutputEvent, ...]
     read_seq: int = 0
     deadline_unix_ms: int = 0
+    condition: str = ""
 
     def check(self) -> None:
         check_agent(self.target)
@@ -68,6 +70,8 @@ def add(tables: Tables, command: AddOutput) -> Applied:
         rows.save_mark(run, Mark.OLDEST_READ, [read])
     if command.deadline_unix_ms and run.timeout_ms and not run.deadline_unix_ms:
         rows.save_run(run := run._replace(deadline_unix_ms=command.deadline_unix_ms))
+    if command.condition:
+        rows.add_condition(run, command.condition)
     if command.batch <= run.batch:
         return Applied(RunsResult(replayed=True))
     seq, size_bytes, used = run.outputs, run.output_bytes, list[bytes]()

@@ -46,7 +46,7 @@ def update_queue(tables: Tables, target: Target, now: int) -> None:
 
 
 def make_due(tables: Tables, run: RunRecord, now: int) -> None:
-    tables.workflows.save_waits(run, ())
+    tables.workflows.end_waits(run.number)
     tables.workflows.save_run(run._replace(status=RunStatus.QUEUED, due_unix_ms=now, has_timer=False))
     update_queue(tables, run.target, now)
 
@@ -84,7 +84,7 @@ def end_run(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, no
     )
     save_text(tables, run, Text.RESULT, result, now)
     rows.note_end(run, status)
-    rows.save_mark(run, Mark.RESERVED, ())
+    rows.remove_kinds(run.number, Mark.RESERVED, WaitKind.VALUE)
     for permit in rows.permits.of_agent(run.target) if run.has_turn else ():
         if permit.run == run.number:
             rows.permits.remove(permit)

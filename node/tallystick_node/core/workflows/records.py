@@ -189,8 +189,8 @@ class Mark(enum.IntEnum):
     """The seq of the oldest state from before its start that it has read."""
     GAVE_UP = 29
     """Its number of retries when it last ended with `GiveUp`."""
-    WOKEN_BY_VALUE = 40
-    """When `WakeRuns` has ended its last wait for values, and the `Condition.number` of that command."""
+    MET = 40
+    """One for each condition that was met: its text, with the time in the place of its last field."""
     UPLOADED_AT = 23
     """The times at which it has last stored chunks."""
     UPLOADED = 31
@@ -496,6 +496,20 @@ class WorkflowTables(Protocol):
 
     def save_waits(self, run: RunRecord, waits: Sequence[Wait]) -> None:
         """Replace the waits of a run."""
+        ...
+
+    def end_waits(self, number: int) -> None:
+        """Remove the waits of a run, except for its conditions."""
+        ...
+
+    def remove_kinds(self, number: int, *kinds: WaitKind | Mark) -> None: ...
+
+    def add_condition(self, run: RunRecord, text: str) -> None:
+        """Let a run wait for a condition, and forget when that was met before."""
+        ...
+
+    def mark_met(self, run: RunRecord, text: str, time_unix_ms: int) -> None:
+        """End the wait for a condition, and keep the time."""
         ...
 
     def remove_wait(self, number: int, wait: Wait) -> None: ...

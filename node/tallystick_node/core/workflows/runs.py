@@ -422,7 +422,7 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
         lease, log = tables.leases.lease(run.target), tables.log(run.target)
         assert lease is not None and log is not None  # noqa: S101, PT018 - for the types
         if run.status is RunStatus.WAITING:
-            rows.save_waits(run, ())
+            rows.end_waits(run.number)
         if command.budgets and not run.claims:
             budgets.grant(rows, run, command.budgets[command.workflows.index(run.workflow)])
         taken_unix_ms = min(max(run.due_unix_ms, lease.acquired_unix_ms), now + command.max_delay_ms)
@@ -457,15 +457,12 @@ def suspend(tables: Tables, command: SuspendRun) -> Applied:
         *([Wait(WaitKind.MESSAGE, target.agent)] if command.wants_message else []),
         *(Wait(WaitKind.QUESTION, questions_prefix(target.agent) + each) for each in dict.fromkeys(command.questions)),
         *(Wait(WaitKind.RUN, str(each)) for each in dict.fromkeys(command.runs)),
-        *(Wait(WaitKind.VALUE, each) for each in dict.fromkeys(command.conditions)),
     ]
     seen = set[int]()
     for number in command.runs:
         _check_no_circle(tables, run, number, seen)
     times = [each for each in (command.wake_unix_ms, 0 if run.cancel else run.deadline_unix_ms) if each != NEVER]
     due_unix_ms = min(times, default=NEVER)
-    if command.conditions:
-        tables.workflows.save_mark(run, Mark.WOKEN_BY_VALUE, ())
     has_new_cancel = run.cancel and not command.knows_cancel
     over = {each for each in waits if _is_over(tables, run.namespace, each)}
     ends_left = max(1, command.ends) - len(over)
@@ -480,6 +477,8 @@ def suspend(tables: Tables, command: SuspendRun) -> Applied:
         tables.workflows.save_waits(run, [each for each in waits if each not in over])
         mark = (ends_left, int(command.wakes_on_failure)) if ends_left > 1 else ()
         tables.workflows.save_mark(run, Mark.ENDS_LEFT, mark)
+    for condition in command.conditions:  # The leader compares it once it is stored.
+        tables.workflows.add_condition(run, condition)
     tables.workflows.save_run(run._replace(ready_unix_ms=run.due_unix_ms))  # It has the turn, and its lease ends now.
     return _result(tables, run, release(tables, run, now, command.actor))
 
@@ -754,8 +753,6 @@ def _follow_lease(tables: Tables, event: LeaseEvent, now: int) -> list[Event]:
 def _is_over(tables: Tables, namespace: str, wait: Wait) -> bool:
     if wait.kind is WaitKind.MESSAGE:
         return tables.workflows.first_message(Target(namespace, wait.name)) is not None
-    if wait.kind is WaitKind.VALUE:  # The leader compares it once it is stored.
-        return False
     if wait.kind is WaitKind.QUESTION:
         log = tables.log(Target(namespace, wait.name))
         return log is None or log.seq >= ANSWERED_SEQ

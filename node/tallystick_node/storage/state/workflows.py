@@ -124,6 +124,7 @@ _AGENT: Final = "namespace = ? AND agent = ?"
 _IN_QUEUE: Final = f"INDEXED BY runs_in_queue WHERE {_AGENT} AND status < 4"
 _OF_HOLDER: Final = "INDEXED BY runs_by_holder WHERE status = 2 AND holder = ?"
 _WAITS: Final = f"run = ? AND kind < {min(Mark)}"
+_CONDITION: Final = f"run = ? AND kind IN ({WaitKind.VALUE}, {Mark.MET}) AND name > ? AND name < ?"
 _LINKS: Final = f"kind = {Mark.DESCENDANT}"
 _OPEN_CHILD: Final = (
     "SELECT 1 FROM runs AS child INDEXED BY runs_by_parent WHERE child.status < 4 AND child.parent > 0 AND child.parent"
@@ -593,8 +594,28 @@ class SqlWorkflowTables:
         self._delete("run_waits", _WAITS, run.number)
         for kind, name in waits:
             self._put("run_waits", (run.number, int(kind), name, run.namespace))
-            if kind is WaitKind.VALUE:
-                self.new_conditions.add((run.namespace, name))
+
+    def end_waits(self, number: int) -> None:
+        self._delete("run_waits", f"{_WAITS} AND kind != {WaitKind.VALUE}", number)
+
+    def remove_kinds(self, number: int, *kinds: WaitKind | Mark) -> None:
+        found = self._select("run_waits", f"WHERE run = ? AND kind IN ({', '.join(map(str, kinds))})", number)
+        for kind in sorted({row[1] for row in found}):
+            self._delete("run_waits", "run = ? AND kind = ?", number, kind)
+
+    def add_condition(self, run: RunRecord, text: str) -> None:
+        self._delete("run_waits", _CONDITION, run.number, *_names_of(text))
+        self._put("run_waits", (run.number, int(WaitKind.VALUE), text, run.namespace))
+        self.new_conditions.add((run.namespace, text))
+
+    def mark_met(self, run: RunRecord, text: str, time_unix_ms: int) -> None:
+        self.remove_wait(run.number, Wait(WaitKind.VALUE, text))
+        self._put("run_waits", (run.number, int(Mark.MET), f"{_names_of(text)[0]},{time_unix_ms}", run.namespace))
+
+    def met_unix_ms(self, number: int, text: str) -> int:
+        """Return when a condition of a run was met, or 0."""
+        found = self._select("run_waits", f"WHERE {_CONDITION}", number, *_names_of(text))
+        return next((int(name.rpartition(",")[2]) for _, kind, name, _ in found if kind == Mark.MET), 0)
 
     def all_conditions(self) -> Sequence[Sequence[Any]]:
         """Return the namespace and the text of each condition that runs wait for."""
@@ -831,6 +852,12 @@ class SqlWorkflowTables:
             self._changed_agents.setdefault(target, set()).update(news)
             if len(self._changed_agents) > _CHANGED_KEPT:
                 self._changed_agents = None
+
+
+def _names_of(condition: str) -> tuple[str, str]:
+    """Return the bounds of the names that differ from the text of a condition only in its last field."""
+    prefix = condition.rpartition(",")[0]
+    return prefix, prefix + AFTER_ANY_NAME
 
 
 def pause_workflows(sql: SqliteConnection) -> None:
