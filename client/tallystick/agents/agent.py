@@ -1429,7 +1429,7 @@ class Agent:
         Args:
             function: A plain function that gets the current content and changes it. If it raises, nothing changes. It
                 runs on the client's event loop and may be called again after a crash, so it should do nothing else.
-            key: Identifies this edit in a replay, in place of the values that the function has captured.
+            key: Identifies this edit in a replay, in place of a lambda's text and the values that were captured.
 
         Raises:
             Invalid: The call is not made in a workflow of this agent, or the edit is larger than 1 MiB.

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
-from contextlib import AbstractContextManager, closing
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
 from typing import Any, cast
 
@@ -16,7 +16,7 @@ from tallystick._shared.calls import ClientCalls
 from tallystick.contexts.lib0 import read_state_vector
 from tallystick.contexts.limits import DOCUMENT_BYTES, UPDATE_BYTES
 from tallystick.contexts.replica import NO_WRITER, too_large
-from tallystick.contexts.typed_document import Document, convert_panics
+from tallystick.contexts.typed_document import Document, KeyIndex, convert_panics
 from tallystick.contexts.views.views import Views
 from tallystick.contexts.writer_ids import KeptWriter, draw
 from tallystick.errors import Corrupt, Invalid
@@ -36,6 +36,8 @@ class RunReplica:
     def __init__(self, calls: ClientCalls, ref: context_pb2.ContextRef) -> None:
         self._calls, self._ref = calls, ref
         self._doc = Document(NO_WRITER)
+        self._indexes: dict[str, KeyIndex] = {}
+        self._cursor, self._own_update = context_pb2.Cursor(), b""
         self.info = context_pb2.ContextInfo()
 
     @property
@@ -49,6 +51,7 @@ class RunReplica:
             request = context_pb2.ReadForRunRequest(
                 context=self._ref, guid=self.info.guid, epoch=self.info.epoch, state_vector=self._doc.get_state()
             )
+            request.log, request.number = self._cursor.log, self._cursor.number
             answer: context_pb2.PullResponse = await self._calls.read(
                 lambda node: cast("Any", partial(self._download, node)),
                 request,
@@ -56,11 +59,13 @@ class RunReplica:
                 timeout_s=timeout_s,
             )
             if is_whole := (answer.info.guid, answer.info.epoch) != (request.guid, request.epoch):
-                self._doc = Document(NO_WRITER)
-            with convert_panics():
-                self._doc.apply_update(answer.data)
+                self._doc, self._indexes, self._own_update = Document(NO_WRITER), {}, b""
+            with convert_panics(), self._indexing():
+                for update in context_pb2.RunUpdates.FromString(answer.data).updates:
+                    if update != self._own_update:  # After any update, the views check their lists again.
+                        self._doc.apply_update(update)
             if is_whole or self._clocks() == read_state_vector(answer.cursor.state_vector):
-                self.info = answer.info
+                self.info, self._cursor = answer.info, answer.cursor
                 return
             self.info = context_pb2.ContextInfo()  # This copy has more than the cluster, which was restored.
 
@@ -73,7 +78,7 @@ class RunReplica:
             writer = draw(self._calls.runtime.new_key, clocks)
         if writer != self.writer:
             with convert_panics():
-                content, self._doc = self._doc.get_update(), Document(writer)
+                content, self._doc, self._indexes = self._doc.get_update(), Document(writer), {}
                 self._doc.apply_update(content)
 
     def kept_writer(self) -> KeptWriter:
@@ -87,7 +92,7 @@ class RunReplica:
         access = _Access(self._calls, self._doc, decode(self.info.schema))
         subscription = self._doc.observe(lambda event: made.append(event.update))
         try:
-            with closing(access), closing(Draft(access)) as draft, self._doc.transaction():
+            with closing(access), closing(Draft(access)) as draft, self._indexing(), self._doc.transaction("edit"):
                 returned = function(draft)
                 if inspect.iscoroutine(returned):
                     returned.close()
@@ -98,7 +103,20 @@ class RunReplica:
         (update,) = made or [b""]
         if len(update) > UPDATE_BYTES:
             raise too_large(len(update))
+        self._own_update = update
         return update, result
+
+    @contextmanager
+    def _indexing(self) -> Iterator[None]:
+        """Keep the sorted keys of maps current. No observer outlives the block, since any thread may free a replica."""
+        for name, index in self._indexes.items():
+            index.observe(cast("Any", self._doc.typed[name]))
+        self._doc.indexes = self._indexes
+        try:
+            yield
+        finally:
+            self._indexes = dict(self._doc.indexes)
+            self._doc.close_indexes()
 
     def _clocks(self) -> dict[int, int]:
         return read_state_vector(self._doc.get_state())

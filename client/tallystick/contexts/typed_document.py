@@ -187,6 +187,10 @@ class KeyIndex:
         self._keys = sorted(root.keys())
         self._written: list[str] = []
         self._groups: dict[GroupOf, Counter[str | None]] = {}
+        self.observe(root)
+
+    def observe(self, root: pycrdt.Map[object]) -> None:
+        """Follow the root until `close` is called. It must not have changed since the last `close`."""
         self.close = root.integrated.observe(self._on_event).drop
 
     def writes(self, keys: Iterable[str]) -> None:

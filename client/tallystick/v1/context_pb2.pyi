@@ -1055,10 +1055,15 @@ class ReadForRunRequest(_message.Message):
     GUID_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     STATE_VECTOR_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
     guid: _builtins.bytes
     """The caller's replica. If it has another document or generation, the answer is the whole document."""
     epoch: _builtins.int
     state_vector: _builtins.bytes
+    log: _builtins.bytes
+    """From the cursor of its last read. The same node can then answer from its update log."""
+    number: _builtins.int
     @_builtins.property
     def context(self) -> Global___ContextRef: ...
     def __init__(
@@ -1068,14 +1073,40 @@ class ReadForRunRequest(_message.Message):
         guid: _builtins.bytes = ...,
         epoch: _builtins.int = ...,
         state_vector: _builtins.bytes = ...,
+        log: _builtins.bytes = ...,
+        number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "epoch", b"epoch", "guid", b"guid", "state_vector", b"state_vector"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "epoch", b"epoch", "guid", b"guid", "log", b"log", "number", b"number", "state_vector", b"state_vector"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReadForRunRequest: _TypeAlias = ReadForRunRequest  # noqa: Y015
+
+@_typing.final
+class RunUpdates(_message.Message):
+    """The data of an answer to ReadForRun."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UPDATES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def updates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """to be applied in this order"""
+
+    def __init__(
+        self,
+        *,
+        updates: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["updates", b"updates"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunUpdates: _TypeAlias = RunUpdates  # noqa: Y015
 
 @_typing.final
 class EditForRunRequest(_message.Message):

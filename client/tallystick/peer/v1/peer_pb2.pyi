@@ -1116,7 +1116,7 @@ class CompareContextsRequest(_message.Message):
     after_guid: _builtins.bytes
     """with `list`: the last document of the previous page"""
     skips_content: _builtins.bool
-    """with `guid`: the content digest is not needed"""
+    """with `guid`: no content digest, and a cheaper `digest` of another kind"""
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Prefixes of the SHA-256 of a guid: at most 3 nibbles, one byte (0 to 15) each. An empty prefix matches all."""

@@ -374,8 +374,11 @@ class Diff(_message.Message):
     STATE_VECTOR_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
     WITH_EDITS_FIELD_NUMBER: _builtins.int
+    AFTER_NUMBER_FIELD_NUMBER: _builtins.int
     state_vector: _builtins.bytes
     with_edits: _builtins.bool
+    after_number: _builtins.int
+    """answer with RunUpdates; the caller has the update log up to here"""
     @_builtins.property
     def id(self) -> _peer_pb2.ContextId: ...
     @_builtins.property
@@ -389,12 +392,15 @@ class Diff(_message.Message):
         state_vector: _builtins.bytes = ...,
         at: _context_pb2.At | None = ...,
         with_edits: _builtins.bool = ...,
+        after_number: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "id", b"id"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_after_number", b"_after_number", "after_number", b"after_number", "at", b"at", "id", b"id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "id", b"id", "state_vector", b"state_vector", "with_edits", b"with_edits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after_number", b"_after_number", "after_number", b"after_number", "at", b"at", "id", b"id", "state_vector", b"state_vector", "with_edits", b"with_edits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__after_number: _TypeAlias = _typing.Literal["after_number"]  # noqa: Y015
+    _WhichOneofArgType__after_number: _TypeAlias = _typing.Literal["_after_number", b"_after_number"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__after_number) -> _WhichOneofReturnType__after_number | None: ...
 
 Global___Diff: _TypeAlias = Diff  # noqa: Y015
 

@@ -16,6 +16,7 @@ from tallystick_node.contexts.documents.digest_ranges import NIBBLES, DigestRang
 from tallystick_node.contexts.documents.document_cache import DocumentCache
 from tallystick_node.contexts.documents.to_json import render
 from tallystick_node.contexts.ids import ContextId
+from tallystick_node.contexts.updates import state_vectors
 
 _LAST_NIBBLE = 15
 
@@ -58,10 +59,13 @@ class Comparer:
     def _compare_document(self, guid: bytes, *, skips_content: bool) -> peer_pb2.CompareContextsReply:
         loaded = self._cache.find(guid)
         reply = peer_pb2.CompareContextsReply()
-        if loaded is not None:
+        if loaded is not None and skips_content:  # Each edit of a run asks this, so it must not read all deletions.
+            digest = state_vectors.digest(guid, loaded.id.epoch, loaded.vector, {})
+            reply.documents.add(id=loaded.id.to_proto(), digest=digest + loaded.crdt.deletes_checksum().to_bytes(16))
+        elif loaded is not None:
             digest = loaded.take_digest()
             self._digests.set_digest(guid, digest)
-            content = b"" if skips_content else hashlib.sha256(render(loaded.crdt)).digest()
+            content = hashlib.sha256(render(loaded.crdt)).digest()
             reply.documents.add(id=loaded.id.to_proto(), digest=digest, content_digest=content)
         return reply
 

@@ -58,6 +58,7 @@ class Crdt:
         self._subscription: Subscription | None = self.doc.observe(self._on_transaction)
         self._deletes: dict[int, Ranges] | None = {}
         self._pending: list[bytes] = []
+        self._checksum: int | None = None
 
     def _on_transaction(self, event: TransactionEvent) -> None:
         self._event = event.delete_set  # type: ignore[attr-defined]  # the stub forgets it
@@ -77,6 +78,8 @@ class Crdt:
         self._event = None
         call_pycrdt(self.doc.apply_update, update)
         deleted = self._take_event()
+        if deleted is not None and self._checksum is not None:
+            self._checksum ^= deletions.checksum(call_pycrdt(deletions.decode, deleted))
         if deleted is not None and self._deletes is not None and deleted != b"\x00":
             self._pending.append(deleted)
             if len(self._pending) > _PENDING_DELETES:
@@ -85,7 +88,7 @@ class Crdt:
 
     def apply_all(self, updates: Iterable[bytes]) -> None:
         """Merge updates one by one: a single transaction is slow for large ones. Raises CrdtError."""
-        self._deletes, self._pending = None, []
+        self._deletes, self._pending, self._checksum = None, [], None
         for update in updates:
             call_pycrdt(self.doc.apply_update, update)
 
@@ -115,6 +118,12 @@ class Crdt:
         if self._deletes is None or len(self._deletes) > FEW_DELETES:
             return False
         return sum(map(len, self._deletes.values())) + len(self._pending) <= FEW_DELETES
+
+    def deletes_checksum(self) -> int:
+        """Return the checksum of all deletions. After the first call, `apply` keeps it current. Raises CrdtError."""
+        if self._checksum is None:
+            self._checksum = deletions.checksum(self.deletes())
+        return self._checksum
 
     def deletes(self) -> dict[int, Ranges]:
         """Return all deletions in the document. Raises CrdtError."""

@@ -6,6 +6,11 @@ from typing import Final
 
 from tallystick_node.contexts import limits
 
+TAIL_UPDATES: Final = 1000
+"""A worker whose replica lacks more updates than this gets a diff, which has all deletions of the document."""
+TAIL_BYTES: Final = 4 * 1024 * 1024
+"""The same limit for the size of those updates."""
+
 STATE_UPDATES: Final = 5000
 """Updates after the newest stored state before a new one is stored, if they have at least 1/`STATE_PART` of its
 bytes."""

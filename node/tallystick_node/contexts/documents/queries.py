@@ -32,6 +32,12 @@ class DocumentReader:
         loaded = self._cache.open(ContextId.of(diff.id))
         # Decoded and encoded again, so that pycrdt never parses bytes of a client.
         vector = state_vectors.decode(diff.state_vector)
+        if diff.HasField("after_number"):
+            if (updates := self._tail(loaded, diff.after_number)) is None:
+                updates = [loaded.crdt.encode(state_vectors.encode(vector))]
+            data = self._outgoing.first(context_pb2.RunUpdates(updates=updates).SerializeToString())
+            data.cursor.state_vector, data.cursor.number = loaded.crdt.state_vector(), loaded.row.number
+            return data
         crdt = self.at(loaded, diff.at) if diff.HasField("at") else loaded.crdt
         data = self._outgoing.first(crdt.encode(state_vectors.encode(vector)))
         if not diff.HasField("at"):
@@ -39,6 +45,18 @@ class DocumentReader:
         if diff.with_edits:
             data.edits.extend(self._edits_behind(loaded, vector))
         return data
+
+    def _tail(self, loaded: LoadedDocument, after: int) -> list[bytes] | None:
+        """Return the updates after a number, or None if they are trimmed or too many."""
+        row, updates, size_bytes = loaded.row, list[bytes](), 0
+        if not row.base_number < after <= row.number <= after + own.TAIL_UPDATES:
+            return None
+        for entry in self._database.entries(row.life, after, row.number):
+            if entry.data is not None:
+                if (size_bytes := size_bytes + len(entry.data)) > own.TAIL_BYTES:
+                    return None
+                updates.append(entry.data)
+        return updates
 
     def _edits_behind(self, loaded: LoadedDocument, vector: dict[int, int]) -> list[context_pb2.Edit]:
         row = loaded.row

@@ -65,6 +65,12 @@ class DocumentQueries:
         diff = worker_pb2.Diff(id=document.to_proto(), state_vector=state_vector, at=at, with_edits=with_edits)
         return self._parts(document, worker_pb2.Request(diff=diff))
 
+    async def run_updates(self, document: ContextId, state_vector: bytes, after_number: int) -> list[ResponsePart]:
+        """Return what a replica lacks as `RunUpdates`. It has this node's update log up to `after_number`."""
+        diff = worker_pb2.Diff(id=document.to_proto(), state_vector=state_vector, after_number=after_number)
+        async with contextlib.aclosing(self._parts(document, worker_pb2.Request(diff=diff))) as parts:
+            return [part async for part in parts]
+
     def as_json(
         self, document: ContextId, *, at: context_pb2.At | None = None, content: bytes = b""
     ) -> AsyncGenerator[ResponsePart, None]:

@@ -25,7 +25,7 @@ from tallystick_node.contexts.ids import Caller, ContextId
 from tallystick_node.contexts.interfaces import Comparison
 from tallystick_node.contexts.limits import RUN_CAUSE, UPDATE_BYTES
 from tallystick_node.contexts.services.documents import DocumentService
-from tallystick_node.contexts.services.queries import ResponsePart, split_response
+from tallystick_node.contexts.services.queries import DocumentQueries, ResponsePart
 from tallystick_node.contexts.services.registry import ContextRegistry, check_writer
 from tallystick_node.core import limits as core_limits
 from tallystick_node.core.checks import check_bytes
@@ -59,7 +59,7 @@ class RunEditService:
     ) -> None:
         self._registry, self._documents, self._hub = registry, documents, hub
         self._compare, self._fetch, self._voters, self._version = compare, fetch, voters, version
-        self._turns = KeyedLocks()
+        self._turns, self._queries = KeyedLocks(), DocumentQueries(hub)
 
     async def read(
         self, request: context_pb2.ReadForRunRequest, caller: Caller
@@ -72,9 +72,12 @@ class RunEditService:
         """
         async with self.agreed(request.context, caller) as record:
             document = ContextId(record.guid, record.epoch)
-            known = request.state_vector if ContextId(request.guid, request.epoch) == document else b""
-            content, cursor = await self._documents.whole(document, known)
-        return record, split_response(content, cursor)
+            is_same = ContextId(request.guid, request.epoch) == document
+            known, after = (request.state_vector, request.number) if is_same else (b"", 0)
+            parts = await self._queries.run_updates(document, known, after)
+            if after and parts[0].cursor.log != request.log:  # The number belongs to another node's log.
+                parts = await self._queries.run_updates(document, known, 0)
+        return record, parts
 
     @contextlib.asynccontextmanager
     async def agreed(self, ref: context_pb2.ContextRef, caller: Caller) -> AsyncGenerator[ContextRecord]:

@@ -7,6 +7,7 @@ touch. All functions return such sets, and none changes its arguments. The encod
 from __future__ import annotations
 
 import bisect
+import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, TypeAlias
@@ -86,6 +87,15 @@ def contains(deletes: Mapping[int, Sequence[tuple[int, int]]], writer: int, cloc
 def count(deletes: Deletes) -> int:
     """Return the number of deleted ids."""
     return sum(end - start for ranges in deletes.values() for start, end in ranges)
+
+
+def checksum(deletes: Deletes) -> int:
+    """Return 128 bits for a set. Those of disjoint sets combine by XOR, since a bound that two ranges share cancels."""
+    total = 0
+    for writer, ranges in deletes.items():
+        for bound in (bound for each in ranges for bound in each):
+            total ^= int.from_bytes(hashlib.blake2b(b"%d %d" % (writer, bound), digest_size=16).digest())
+    return total
 
 
 def write(out: bytearray, deletes: Deletes) -> None:
