@@ -81,7 +81,7 @@ class AskPermitRequest(_message.Message):
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
     def around(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """the permits of this queue that the enclosing steps and blocks hold"""
+        """the permits that the enclosing steps and blocks hold"""
 
     def __init__(
         self,

@@ -27,7 +27,7 @@ if _version_not_supported:
 
 class PermitServiceStub(object):
     """Limits on concurrency and rate that hold across workers. A limit isn't stored: each request carries its numbers.
-    Each key of a limit has a queue, in which an agent has at most one place. All reads are linearizable.
+    Each key of a limit has a queue, in which an agent has one place for each `around`. All reads are linearizable.
     """
 
     def __init__(self, channel):
@@ -65,12 +65,12 @@ class PermitServiceStub(object):
 
 class PermitServiceServicer(object):
     """Limits on concurrency and rate that hold across workers. A limit isn't stored: each request carries its numbers.
-    Each key of a limit has a queue, in which an agent has at most one place. All reads are linearizable.
+    Each key of a limit has a queue, in which an agent has one place for each `around`. All reads are linearizable.
     """
 
     def AskPermit(self, request, context):
         """Takes a permit, or a place in the queue. A waiter asks again once its turn has come. Refused as RUN_CIRCLE if the
-        calls that wait for this one hold all permits.
+        holders wait for this call or for each other.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -141,7 +141,7 @@ def add_PermitServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class PermitService(object):
     """Limits on concurrency and rate that hold across workers. A limit isn't stored: each request carries its numbers.
-    Each key of a limit has a queue, in which an agent has at most one place. All reads are linearizable.
+    Each key of a limit has a queue, in which an agent has one place for each `around`. All reads are linearizable.
     """
 
     @staticmethod

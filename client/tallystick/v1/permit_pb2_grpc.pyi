@@ -28,7 +28,7 @@ GRPC_VERSION: str
 
 class PermitServiceStub:
     """Limits on concurrency and rate that hold across workers. A limit isn't stored: each request carries its numbers.
-    Each key of a limit has a queue, in which an agent has at most one place. All reads are linearizable.
+    Each key of a limit has a queue, in which an agent has one place for each `around`. All reads are linearizable.
     """
 
     @_typing.overload
@@ -37,7 +37,7 @@ class PermitServiceStub:
     def __new__(cls, channel: _aio.Channel) -> PermitServiceAsyncStub: ...
     AskPermit: _grpc.UnaryUnaryMultiCallable[_permit_pb2.AskPermitRequest, _permit_pb2.PermitResponse]
     """Takes a permit, or a place in the queue. A waiter asks again once its turn has come. Refused as RUN_CIRCLE if the
-    calls that wait for this one hold all permits.
+    holders wait for this call or for each other.
     """
     WatchPermit: _grpc.UnaryStreamMultiCallable[_permit_pb2.WatchPermitRequest, _permit_pb2.PermitResponse]
     """Sends the state of a waiter until it is no longer WAITING. If its run is suspended, the node wakes that instead."""
@@ -50,13 +50,13 @@ class PermitServiceStub:
 @_typing.type_check_only
 class PermitServiceAsyncStub(PermitServiceStub):
     """Limits on concurrency and rate that hold across workers. A limit isn't stored: each request carries its numbers.
-    Each key of a limit has a queue, in which an agent has at most one place. All reads are linearizable.
+    Each key of a limit has a queue, in which an agent has one place for each `around`. All reads are linearizable.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     AskPermit: _aio.UnaryUnaryMultiCallable[_permit_pb2.AskPermitRequest, _permit_pb2.PermitResponse]  # type: ignore[assignment]
     """Takes a permit, or a place in the queue. A waiter asks again once its turn has come. Refused as RUN_CIRCLE if the
-    calls that wait for this one hold all permits.
+    holders wait for this call or for each other.
     """
     WatchPermit: _aio.UnaryStreamMultiCallable[_permit_pb2.WatchPermitRequest, _permit_pb2.PermitResponse]  # type: ignore[assignment]
     """Sends the state of a waiter until it is no longer WAITING. If its run is suspended, the node wakes that instead."""
@@ -68,7 +68,7 @@ class PermitServiceAsyncStub(PermitServiceStub):
 
 class PermitServiceServicer(metaclass=_abc_1.ABCMeta):
     """Limits on concurrency and rate that hold across workers. A limit isn't stored: each request carries its numbers.
-    Each key of a limit has a queue, in which an agent has at most one place. All reads are linearizable.
+    Each key of a limit has a queue, in which an agent has one place for each `around`. All reads are linearizable.
     """
 
     @_abc_1.abstractmethod
@@ -78,7 +78,7 @@ class PermitServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_permit_pb2.PermitResponse, _abc.Awaitable[_permit_pb2.PermitResponse]]:
         """Takes a permit, or a place in the queue. A waiter asks again once its turn has come. Refused as RUN_CIRCLE if the
-        calls that wait for this one hold all permits.
+        holders wait for this call or for each other.
         """
 
     @_abc_1.abstractmethod

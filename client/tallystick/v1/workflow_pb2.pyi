@@ -1344,7 +1344,7 @@ class GetUsageRequest(_message.Message):
     PERIOD_MS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     period_ms: _builtins.int
-    """selects the runs that began at most this long ago"""
+    """selects what was reported in this time, in whole minutes; at most a day"""
     def __init__(
         self,
         *,
@@ -1385,25 +1385,25 @@ class GetUsageResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
-    EARLIER_RUNS_FIELD_NUMBER: _builtins.int
-    earlier_runs: _builtins.int
-    """runs with usage that were open in the period, but began before it"""
+    FIRST_UNIX_MS_FIELD_NUMBER: _builtins.int
+    first_unix_ms: _builtins.int
+    """the minute of the first figure; nodes count once all of them know this method"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def usage(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
-        """JSON objects by workflow. A figure counts only for the topmost selected run. Workflows beyond 1,000 share ""."""
+        """JSON objects by workflow. The figures of a child count for its topmost ancestor. Workflows beyond 1,000 share ""."""
 
     def __init__(
         self,
         *,
         header: _common_pb2.ResponseHeader | None = ...,
         usage: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
-        earlier_runs: _builtins.int = ...,
+        first_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier_runs", b"earlier_runs", "header", b"header", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_unix_ms", b"first_unix_ms", "header", b"header", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2010,6 +2010,7 @@ class SuspendRunRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
     WAKES_ON_FAILURE_FIELD_NUMBER: _builtins.int
+    COLLECTS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     wake_unix_ms: _builtins.int
@@ -2030,6 +2031,10 @@ class SuspendRunRequest(_message.Message):
     def runs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValueCondition]: ...
+    @_builtins.property
+    def collects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """children whose results it reads when it wakes; once ended, they can't be deleted"""
+
     def __init__(
         self,
         *,
@@ -2045,10 +2050,11 @@ class SuspendRunRequest(_message.Message):
         actor: _builtins.str = ...,
         ends: _builtins.int = ...,
         wakes_on_failure: _builtins.bool = ...,
+        collects: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "conditions", b"conditions", "ends", b"ends", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "collects", b"collects", "conditions", b"conditions", "ends", b"ends", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -83,8 +83,10 @@ async def _ends(
 ) -> JSON:
     """Wait, and return the ended runs in the order of their ends, each as `[index]` or as `[index, result]`."""
     store, own = execution.store, RunName(agent=execution.agent[1], id=execution.id)
+    seen: dict[tuple[str, str], RunInfo] = {}  # The nodes protect a result only while this run is suspended.
     while True:
-        found = [run or RunInfo() async for run in store.get_many(list(names.values()))]
+        stored = [run async for run in store.get_many(list(names.values()))]
+        found = [run or seen.get(name, RunInfo()) for name, run in zip(names.values(), stored, strict=True)]
         # An error that earlier code has handled must come again. `result` has it, as it has that of a missing run.
         found = [RunInfo() if run.retries and _has_unseen_error(scope, store, run) else run for run in found]
         unended = {run.number: run for run in found if run.number and not STATUSES[run.status].has_ended}
@@ -93,11 +95,13 @@ async def _ends(
         if not unended or any(run.parent != own or (fails_early and _has_failed(run)) for run in ended.values()):
             return await _to_store(store, ended)
         count = len(unended) if all(run.parent == own for run in unended.values()) else 1
-        wait = replace(wait, runs=tuple(unended), ends=count, wakes_on_failure=fails_early)
+        children = tuple(run.number for run in found if run.parent == own)
+        wait = replace(wait, runs=tuple(unended), ends=count, wakes_on_failure=fails_early, collects=children)
+        seen |= {names[at]: run for at, run in ended.items()}
         try:
             for run in unended.values():
                 execution.check_other_agent(run.agent)
-            await execution.waits.waiting(wait, partial(_until_over, store, list(unended.values()), wait))
+            await execution.waits.waiting(wait, partial(_until_over, store, list(unended.values()), wait, seen))
         except Conflict as error:
             if fails_early or error.reason is not Reason.RUN_CIRCLE:
                 raise
@@ -123,12 +127,16 @@ async def _over_unix_ms(store: WorkflowStore, names: list[tuple[str, str]], fail
     return max((run.ended_unix_ms for run in ended), default=0) if len(ended) == len(found) else 0
 
 
-async def _until_over(store: WorkflowStore, runs: Sequence[RunInfo], wait: Wait) -> None:
+async def _until_over(
+    store: WorkflowStore, runs: Sequence[RunInfo], wait: Wait, seen: dict[tuple[str, str], RunInfo]
+) -> None:
     tasks = [asyncio.create_task(store.ended(run.agent, run.id)) for run in runs]
     try:
         with suppress(Refused):  # The next look finds out which run is gone.
             for count, ended in enumerate(asyncio.as_completed(tasks), 1):
-                if (_has_failed(await ended) and wait.wakes_on_failure) or count == wait.ends:
+                run = await ended
+                seen[run.agent, run.id] = run
+                if (_has_failed(run) and wait.wakes_on_failure) or count == wait.ends:
                     return
     finally:
         for task in tasks:

@@ -44,6 +44,7 @@ class Wait:
         is_inside: a step waits, so the run cannot be suspended for it.
         question, runs: the id of a question, or the numbers of runs.
         ends: so many of these runs must end. With `wakes_on_failure`, one without a result is enough.
+        collects: the numbers of the children whose results are stored only after the wait.
         is_behind_block: it waits for a permit whose holder may need a worker.
         around: the permits of the blocks that can continue when it is over.
     """
@@ -56,6 +57,7 @@ class Wait:
     runs: tuple[int, ...] = ()
     ends: int = 1
     wakes_on_failure: bool = False
+    collects: tuple[int, ...] = ()
     is_behind_block: bool = False
     condition: workflow_pb2.ValueCondition | None = None
     around: tuple[object, ...] = field(default_factory=AROUND.get)
@@ -376,6 +378,7 @@ class Suspension:
             runs=list({number: None for wait in waits for number in wait.runs}),
             ends=min((wait.ends for wait in waits if wait.runs), default=0),  # No wait can be over after fewer.
             wakes_on_failure=any(wait.wakes_on_failure for wait in waits),
+            collects=sorted({number for wait in waits for number in wait.collects}),
             knows_cancel=self.knows_cancel,
         )
 

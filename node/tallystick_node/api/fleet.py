@@ -7,12 +7,12 @@ from contextlib import suppress
 from functools import partial
 
 from tallystick._rpc.call_limits import UNSERVED_S
-from tallystick.errors import Unavailable
+from tallystick.errors import Invalid, Unavailable
 from tallystick.v1 import workflow_pb2 as pb
 from tallystick_node.api import calls
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers
-from tallystick_node.core import checks
+from tallystick_node.core import checks, limits
 from tallystick_node.peers.workers import LiveWorkers, serves
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.queries import StateQueries
@@ -55,10 +55,13 @@ class FleetMethods(calls.StoreServicer):
     @calls.unary
     async def GetUsage(self, request: pb.GetUsageRequest, context: Context) -> pb.GetUsageResponse:
         checks.check_name("namespace", request.namespace)
+        if request.period_ms > limits.USAGE_KEPT_MS:
+            raise Invalid("nodes keep the usage of one day; ask for a shorter period", metadata={"field": "period_ms"})
+        await self._log.wait_version(Since.RUN_LIFECYCLE, "the usage of workflows", calls.timeout_s(context))
         await self._log.catch_up(calls.timeout_s(context))
         since_unix_ms = max(self._log.unix_ms() - request.period_ms, 1)
-        sums, earlier = await self._log.read_in_steps(self._figures.usage(request.namespace, since_unix_ms))
-        return pb.GetUsageResponse(header=self._headers.make(), usage=sums, earlier_runs=earlier)
+        sums, first = await self._log.read_in_steps(self._figures.usage(request.namespace, since_unix_ms))
+        return pb.GetUsageResponse(header=self._headers.make(), usage=sums, first_unix_ms=first)
 
     async def _add_takers(self, namespace: str, runs: Iterable[pb.RunInfo], now_unix_ms: int) -> None:
         """Say of the runs that have been ready for some time whether they have workers."""

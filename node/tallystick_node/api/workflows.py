@@ -366,7 +366,10 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     @calls.unary
     async def AddOutput(self, request: pb.AddOutputRequest, context: Context) -> pb.AddOutputResponse:
         checks.check_count("batches", len(request.batches), limits.OUTPUT_BATCHES)
-        if not self._is_upgraded and any(each.read_seq or each.condition.name for each in request.batches):
+        if not self._is_upgraded and any(
+            each.read_seq or each.condition.name or any(event.kind == pb.OUTPUT_KIND_USAGE for event in each.events)
+            for each in request.batches
+        ):
             await self._log.catch_up(calls.timeout_s(context))
         now = self._log.unix_ms()
         commands = [
@@ -381,6 +384,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                     each.read_seq if self._is_upgraded else 0,
                     each.deadline_unix_ms if self._is_upgraded else 0,
                     value_waits.condition_of(each.condition).text if each.condition.name else "",
+                    dates_usage=self._is_upgraded,
                 ),
                 "",
             )
@@ -495,6 +499,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             conditions=tuple(value_waits.condition_of(each).text for each in request.conditions),
             ends=request.ends if self._is_upgraded else 0,
             wakes_on_failure=request.wakes_on_failure and self._is_upgraded,
+            collects=tuple(request.collects) if self._is_upgraded else (),
         )
         return await self._submit(command, context)
 

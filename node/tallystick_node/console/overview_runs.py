@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
 from typing import Final, cast
 
 from nicegui import ui
@@ -153,11 +154,9 @@ class Fleet:
             totals.update(figures)
         self._totals.show({"all": totals} if rows else {})
         self._usage.set(rows)
-        note = "Children count for the workflow of their parent." if rows else "No new run has called tallystick.usage."
-        if found.earlier_runs:
-            note += (
-                f" This leaves out {formats.count(found.earlier_runs, 'long run')} that began before these 24 hours."
-            )
+        note = "Children count for the workflow of their parent." if rows else "No run has called tallystick.usage."
+        if rows:
+            note += f" The figures begin at {formats.clock(datetime.fromtimestamp(found.first_unix_ms / 1000, UTC))}."
         self._usage_note.text, self._usage_card.visible = note, True
 
     def _draw_usage(self, row: tuple[str, Mapping[str, float]]) -> None:

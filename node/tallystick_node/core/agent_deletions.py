@@ -19,7 +19,7 @@ from tallystick.errors import Invalid, QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, leases, limits, transactions
 from tallystick_node.core.idempotency import Receipt, add_receipt, find_receipt, receipt_name
 from tallystick_node.core.idle_agents import why_kept
-from tallystick_node.core.logs import DeleteAgent, remove_agent
+from tallystick_node.core.logs import DeleteAgent, check_results_are_read, remove_agent
 from tallystick_node.core.transactions import FirstAttempt, Transact, TransactionResult
 from tallystick_node.core.types import MAIN, Applied, Idempotency, Target
 
@@ -220,8 +220,9 @@ def _check(tables: Tables, command: DeleteAgents, logs: Sequence[LogRecord]) -> 
             checks.check_expected_seq(each.expected_seq, log.seq if log is not None else 0)
     named = {each.agent for each in command.agents}
     for log in logs:
-        if log.target.agent not in named:
-            with _add_agent_to_error(log.target):
+        with _add_agent_to_error(log.target):
+            check_results_are_read(tables, log.target, named, *command.prefixes)
+            if log.target.agent not in named:
                 leases.check_epoch(tables, log.target, leases.NO_LEASE)
 
 

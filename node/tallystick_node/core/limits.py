@@ -298,6 +298,9 @@ OUTPUT_EVENTS: Final = 10_000
 USAGE_NAMES: Final = 32
 """Different figures in the usage of one run. Further ones are left out of its sums."""
 
+USAGE_KEPT_MS: Final = 86_400_000
+"""Time for which the usage of each workflow and minute is kept."""
+
 USAGE_ANCESTORS: Final = 32
 """Nearest runs above a run to whose sums its usage is added."""
 

@@ -6,11 +6,11 @@ decrease.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from tallystick.errors import Conflict, Invalid, QuotaExceeded, Refused
+from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, leases, limits, payloads, schemas
 from tallystick_node.core.causality import record_observations
 from tallystick_node.core.editable_state import EditableState
@@ -293,8 +293,20 @@ def delete_agent(tables: Tables, command: DeleteAgent) -> Applied:
     check_unused_key(tables, log, command.idempotency)
     leases.check_epoch(tables, command.target, command.epoch)
     checks.check_expected_seq(command.expected_seq, log.seq)
+    check_results_are_read(tables, log.target, {log.target.agent})
     events = remove_agent(tables, command, log)
     return Applied(DeleteResult(events[-1].position, log.seq, events[-1].time_unix_ms), events)
+
+
+def check_results_are_read(tables: Tables, target: Target, agents: Container[str], *prefixes: str) -> None:
+    """Refuse to delete a result that a parent still needs, unless that goes too, with these agents or prefixes."""
+    for parent in tables.workflows.collectors(target):
+        if not (parent.cancel or parent.agent in agents or parent.agent.startswith(prefixes)):
+            raise Conflict(
+                f"agent {target.agent!r} has a result that its parent, run {parent.id!r}, has yet to read in "
+                "`agent.results`; delete the agent afterwards, or cancel that run",
+                reason=Reason.RUN_CONFLICT,
+            )
 
 
 def apply_mutations(document: EditableState, mutations: tuple[Mutation, ...]) -> tuple[Mutation, ...]:

@@ -40,6 +40,8 @@ async def chore(agent, how="returns"):
 async def spend(agent, below, pause_s=0):
     tallystick.usage(dollars=1)
     await agent.sleep(pause_s)
+    if pause_s:
+        tallystick.usage(late=1)
     if below:
         await (await agent.client.agent(f"{agent.name}x").start(spend, below - 1)).result()
 
@@ -129,18 +131,22 @@ async def test_held_runs_are_counted_for_their_agents(cluster, client):
 
 
 @simulated()
-async def test_each_figure_of_usage_counts_once(cluster, client):
+async def test_each_figure_of_usage_counts_once_at_the_time_of_its_report(cluster, client, monkeypatch):
+    monkeypatch.setattr("tallystick_node.storage.state.workflows.USAGE_KEPT_MS", 60_000)
+
     async def used():
         request = workflow_pb2.GetUsageRequest(namespace=client.namespace, period_ms=60_000)
         found = await client._workflows.read(lambda stub: stub.GetUsage, request)
-        return {name: orjson.loads(each) for name, each in found.usage.items()}, found.earlier_runs
+        return {name: orjson.loads(each) for name, each in found.usage.items()}
 
-    assert await used() == ({}, 0)
+    assert await used() == {}
     async with client.worker(spend):
         await (await client.agent("a").start(spend, 2)).result()
-        await has_status(late := await client.agent("b").start(spend, 2, 100), "waiting")
-        assert await used() == ({"spend": {"dollars": 4}}, 0)
-        await client.agent("ax").delete()
-        assert await used() == ({"spend": {"dollars": 4}}, 0)
+        await has_status(late := await client.agent("b").start(spend, 2, 130), "waiting")
+        assert await used() == {"spend": {"dollars": 4}}
+        await client.team("a").delete()
+        assert await used() == {"spend": {"dollars": 4}}
         await late.result()
-        assert await used() == ({"spend": {"dollars": 2}}, 1)
+        assert await used() == {"spend": {"dollars": 2, "late": 1}}
+    (node,) = cluster.nodes.values()
+    assert len(node._node._parts.database.reads.workflows._select("usage", "")) == 1

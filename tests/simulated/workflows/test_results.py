@@ -223,3 +223,47 @@ async def test_a_circle_is_the_error_of_the_run_that_closes_it(cluster, client, 
         else:
             with pytest.raises(tallystick.Conflict, match="RUN_CIRCLE"):
                 await run.result(timeout_s=20)
+
+
+@pytest.mark.parametrize("seconds", [0, 10])
+@simulated()
+async def test_a_child_that_has_ended_stays_until_the_parent_has_its_result(cluster, client, seconds):
+    async with client.worker(lead, child):
+        run = await client.agent("lead").start(lead, [(seconds, 1), (20, 2)])
+        await cluster.sleep(15)
+        for doomed in (client.agent("child/0"), client.team("child/")):
+            with pytest.raises(tallystick.Conflict, match="has yet to read"):
+                await doomed.delete()
+        await cluster.sleep(10)
+        await client.team("child/").delete()
+        await run.result()
+    assert happened[-1] == ["1", "2"]
+
+
+@simulated()
+async def test_a_waiting_parent_can_be_deleted_with_its_children(cluster, client):
+    async with client.worker(lead, child):
+        await client.agent("child/lead").start(lead, [(0, 1), (20, 2)])
+        await cluster.sleep(5)
+        await client.team("child/").delete()
+    assert [each async for each in client.agents()] == []
+
+
+@tallystick.step(name="results-stay-awake")
+async def stay_awake():
+    await asyncio.sleep(30)
+
+
+@tallystick.workflow
+async def busy_lead(agent):
+    return (await asyncio.gather(agent.results(await started(agent, [(0, 1), (5, 2), (20, 3)])), stay_awake()))[0]
+
+
+@simulated()
+async def test_a_parent_that_is_awake_keeps_the_results_of_deleted_children(cluster, client):
+    async with client.worker(busy_lead, child):
+        run = await client.agent("lead").start(busy_lead)
+        await cluster.sleep(10)
+        for name in ("child/0", "child/1"):
+            await client.agent(name).delete()
+        assert await run.result() == [1, 2, 3]

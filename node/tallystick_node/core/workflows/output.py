@@ -37,6 +37,7 @@ class AddOutput:
     `read_seq` is a state that the run has read, plus 1. Retention keeps that state while the run is open.
     `deadline_unix_ms` begins the time limit of a run that was claimed while the clocks disagreed.
     `condition` is the text of a `Condition` that the run begins to wait for.
+    `dates_usage` also adds the usage to the sums of the current minute.
     """
 
     time_unix_ms: int
@@ -48,6 +49,7 @@ class AddOutput:
     read_seq: int = 0
     deadline_unix_ms: int = 0
     condition: str = ""
+    dates_usage: bool = False
 
     def check(self) -> None:
         check_agent(self.target)
@@ -90,13 +92,14 @@ def add(tables: Tables, command: AddOutput) -> Applied:
             rows.add_output(run.number, seq, event)
             keep_payloads_of_output(tables, run, command.time_unix_ms, event.value)
     run = run._replace(outputs=seq, output_bytes=size_bytes, batch=command.batch)
-    rows.save_run(run)
-    return Applied(RunsResult(), tuple(_add_usage(tables, run, used, command.time_unix_ms)) if used else ())
+    if not (used and command.dates_usage):  # `_add_usage` saves it, but the digests of older entries need both writes.
+        rows.save_run(run)
+    return Applied(RunsResult(), tuple(_add_usage(tables, run, used, command)) if used else ())
 
 
-def _add_usage(tables: Tables, first: RunRecord, used: list[bytes], now: int) -> list[Event]:
+def _add_usage(tables: Tables, first: RunRecord, used: list[bytes], command: AddOutput) -> list[Event]:
     """Add figures to the sums of a run and of the runs above it, and enforce their budgets."""
-    rows, figures = tables.workflows, dict[str, float]()
+    rows, now, figures = tables.workflows, command.time_unix_ms, dict[str, float]()
     budget_of = {run.number: budget for run, budget in budgets.covering(rows, first)}
     names = set(orjson.loads(first.usage)).union(*(budget.amounts for budget in budget_of.values()))
     for text in used:
@@ -104,8 +107,10 @@ def _add_usage(tables: Tables, first: RunRecord, used: list[bytes], now: int) ->
             if name in names or len(names) < limits.USAGE_NAMES:
                 names.add(name)
                 figures[name] = figures.get(name, 0) + amount
-    limited = []
-    for run in (first, *ancestors(rows, first)):
+    limited, line = [], (first, *ancestors(rows, first))
+    if command.dates_usage:
+        rows.add_usage(line[-1], now, figures)
+    for run in line:
         budget = budget_of.get(run.number)
         rows.save_run(added := run._replace(usage=summed(run.usage, figures, budget.amounts if budget else ())))
         if budget:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 import orjson
@@ -181,6 +181,8 @@ class Mark(enum.IntEnum):
     """One for each child that has children. A run inherits those of a descendant that is removed."""
     ENDS_LEFT = 24
     """How many of the runs that it waits for must still end, and 1 if a failure wakes it earlier or else 0."""
+    COLLECTS = 57
+    """The epoch in which it was suspended, and the `SuspendRun.collects` of that command."""
     COUNTED_BY = 20
     """The descendants whose usage is added to its own when that is read."""
     COUNTS_FOR = 21
@@ -410,6 +412,10 @@ class WorkflowTables(Protocol):
         """Return the numbers of an agent's runs that have a mark, in ascending order."""
         ...
 
+    def collectors(self, target: Target) -> Sequence[RunRecord]:
+        """Return the suspended parents that have yet to read the result of an ended run of an agent."""
+        ...
+
     def save_mark(self, run: RunRecord, kind: Mark, numbers: Sequence[int]) -> None:
         """Replace a mark of a run, or remove it if there are no numbers."""
         ...
@@ -519,6 +525,10 @@ class WorkflowTables(Protocol):
         ...
 
     def add_output(self, number: int, seq: int, event: OutputEvent) -> None: ...
+
+    def add_usage(self, run: RunRecord, time_unix_ms: int, figures: Mapping[str, float]) -> None:
+        """Add figures to the sums of a run's workflow in one minute. Those stay for a day, even if the run goes."""
+        ...
 
     def has_output(self, number: int, step: str, kind: OutputKind) -> bool: ...
 

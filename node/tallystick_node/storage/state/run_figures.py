@@ -21,7 +21,7 @@ from tallystick_node.core.workflows.records import WaitKind
 from tallystick_node.storage import limits
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
-from tallystick_node.storage.state.workflows import INDEXED_FORMAT, SqlWorkflowTables
+from tallystick_node.storage.state.workflows import INDEXED_FORMAT, MINUTE_MS, SqlWorkflowTables
 
 _READY: Final = "runs INDEXED BY runs_ready WHERE ready_unix_ms > 0"
 _RUNNING: Final = "runs INDEXED BY runs_by_holder WHERE status = 2"
@@ -105,43 +105,17 @@ class RunFigures:
         return count
 
     def usage(self, namespace: str, since_unix_ms: int) -> Generator[None, None, tuple[dict[str, bytes], int]]:
-        """Sum the usage of the runs that have begun since a time, by workflow.
-
-        The sums of a run include its descendants, so only those runs count that have no such run above them. The second
-        result is the number of runs with usage that began earlier and were still open at that time.
-        """
-        sums, earlier, seen_open = defaultdict[str, bytes](lambda: b"{}"), 0, set[int]()
-        unended = "runs INDEXED BY runs_in_queue WHERE status < 4 AND namespace = ?"
-        ended = "runs INDEXED BY runs_ended WHERE status >= 4"
-        for batch, values in chain(
-            self._batches(unended, (namespace,), "agent", "", AFTER_ANY_NAME),
-            self._batches(ended, (), "ended_unix_ms", since_unix_ms - 1, MAX_INTEGER),
-        ):
-            query = f"""SELECT number, workflow, status < 4, started_unix_ms, parent, usage FROM {batch}
-                AND namespace = ? AND started_unix_ms > 0 AND (parent > 0 OR length(usage) > 2) AND NOT EXISTS (
-                    SELECT 1 FROM runs AS above WHERE above.number = runs.parent AND above.started_unix_ms >= ?)"""
-            for row in self._sql.rows(query, (*values, namespace, since_unix_ms)):
-                number, workflow, is_open, started_unix_ms, parent, usage = row
-                if number in seen_open:  # It has ended between two batches.
-                    continue
-                if is_open:
-                    seen_open.add(number)
-                if started_unix_ms < since_unix_ms:
-                    earlier += usage != b"{}"
-                elif figures := orjson.loads(self._usage_of_child(number, since_unix_ms) if parent else usage):
-                    name = workflow if workflow in sums or len(sums) < limits.COUNTED_WORKFLOWS else ""
-                    sums[name] = lineage.summed(sums[name], figures)
-                if parent:
-                    yield
+        """Sum the usage since the minute of a time, by workflow. Also return the minute of the first figure, or 0."""
+        sums, first_unix_ms = defaultdict[str, bytes](lambda: b"{}"), 0
+        batches = self._batches("usage WHERE TRUE", (), "minute_unix_ms", since_unix_ms - MINUTE_MS, MAX_INTEGER)
+        for batch, values in batches if self._sql.format >= INDEXED_FORMAT else ():
+            query = f"SELECT minute_unix_ms, workflow, figures FROM {batch} AND namespace = ? ORDER BY minute_unix_ms"
+            for minute_unix_ms, workflow, figures in self._sql.rows(query, (*values, namespace)):
+                name = workflow if workflow in sums or len(sums) < limits.COUNTED_WORKFLOWS else ""
+                sums[name] = lineage.summed(sums[name], orjson.loads(figures))
+                first_unix_ms = first_unix_ms or minute_unix_ms
             yield
-        return sums, earlier
-
-    def _usage_of_child(self, number: int, since_unix_ms: int) -> bytes:
-        """Its parent may have been deleted, while a run further up still has its usage."""
-        run = self._runs.run_numbered(number)
-        if run is None or any(each.started_unix_ms >= since_unix_ms for each in lineage.ancestors(self._runs, run)):
-            return b"{}"
-        return lineage.usage_of(self._runs, run)
+        return sums, first_unix_ms
 
     def _distinct(self, column: str, source: str, *values: Value) -> Iterator[str]:
         """Yield the values of the next column of an index, with one seek for each."""

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
-from tallystick_node.core.limits import RUN_RESERVED_MS
+from tallystick_node.core.limits import RUN_RESERVED_MS, USAGE_KEPT_MS
 from tallystick_node.core.types import Target
+from tallystick_node.core.workflows.lineage import summed
 from tallystick_node.core.workflows.records import (
     Budget,
     Cancel,
@@ -51,6 +52,10 @@ BEGUN_INDEX: Final = """CREATE INDEX runs_begun ON runs (namespace, workflow, ha
 BUDGETS_TABLE: Final = """CREATE TABLE budgets (
     number INTEGER PRIMARY KEY, text BLOB NOT NULL, is_tightest INTEGER NOT NULL, spent TEXT NOT NULL,
     upto_number INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT"""
+USAGE_TABLE: Final = """CREATE TABLE usage (
+    minute_unix_ms INTEGER NOT NULL, namespace TEXT NOT NULL, workflow TEXT NOT NULL, figures BLOB NOT NULL,
+    sum INTEGER NOT NULL, PRIMARY KEY (minute_unix_ms, namespace, workflow)) STRICT, WITHOUT ROWID"""
+MINUTE_MS: Final = 60_000
 
 WORKFLOW_TABLES: Final = (
     """CREATE TABLE workflows (
@@ -228,7 +233,7 @@ class SqlWorkflowTables:
 
     def index_by_workflow(self) -> None:
         if not self._is_indexed:
-            for statement in (WORKFLOW_INDEX, BEGUN_INDEX, BUDGETS_TABLE, *PERMIT_TABLES):
+            for statement in (WORKFLOW_INDEX, BEGUN_INDEX, BUDGETS_TABLE, USAGE_TABLE, *PERMIT_TABLES):
                 self._sql.execute(statement)
             self._sql.execute(f"PRAGMA user_version = {INDEXED_FORMAT}")
             self._is_indexed = True
@@ -645,6 +650,13 @@ class SqlWorkflowTables:
         which = f"WHERE run IN (SELECT number FROM runs WHERE {_AGENT}) AND kind = ? ORDER BY run"
         return [row[0] for row in self._select("run_waits", which, *target[:2], int(kind))]
 
+    def collectors(self, target: Target) -> Sequence[RunRecord]:
+        numbers = f"""SELECT above.number FROM runs AS child CROSS JOIN runs AS above ON above.number = child.parent
+            CROSS JOIN run_waits ON run = above.number AND kind = {Mark.COLLECTS}
+            WHERE child.namespace = ? AND child.agent = ? AND child.status >= 4 AND above.status < 4
+            AND CAST(name AS INTEGER) = above.epoch AND instr(name || ' ', ' ' || child.number || ' ')"""
+        return self._runs(f"WHERE number IN ({numbers}) ORDER BY number", *target[:2])
+
     def save_mark(self, run: RunRecord, kind: Mark, numbers: Sequence[int]) -> None:
         if self.mark(run.number, kind):  # Even a deletion of nothing would change the digest of an older entry.
             self._delete("run_waits", "run = ? AND kind = ?", run.number, int(kind))
@@ -713,6 +725,15 @@ class SqlWorkflowTables:
 
     def add_output(self, number: int, seq: int, event: OutputEvent) -> None:
         self._put("run_output", (number, seq, int(event.kind), *event[1:]))
+
+    def add_usage(self, run: RunRecord, time_unix_ms: int, figures: Mapping[str, float]) -> None:
+        self.index_by_workflow()
+        key = (time_unix_ms - time_unix_ms % MINUTE_MS, run.namespace, run.workflow)
+        rows = self._select("usage", "WHERE minute_unix_ms = ? AND namespace = ? AND workflow = ?", *key)
+        if not rows:  # Each new row removes one expired minute, so no command removes many rows.
+            oldest = "SELECT min(minute_unix_ms) FROM usage WHERE minute_unix_ms < ?"
+            self._delete("usage", f"minute_unix_ms = ({oldest})", key[0] - USAGE_KEPT_MS)
+        self._put("usage", (*key, summed(rows[0][3] if rows else b"{}", figures)))
 
     def has_output(self, number: int, step: str, kind: OutputKind) -> bool:
         query = "SELECT 1 FROM run_output WHERE run = ? AND step = ? AND kind = ? LIMIT 1"
@@ -872,7 +893,7 @@ def check_workflows(sql: SqliteConnection) -> None:
     """Raise DatabaseDamagedError if a row of workflows is damaged, or lacks the row that it belongs to."""
     if sql.format < WORKFLOWS_FORMAT:
         return
-    later = ("budgets", "permits", "permit_times") if sql.format >= INDEXED_FORMAT else ()
+    later = ("budgets", "usage", "permits", "permit_times") if sql.format >= INDEXED_FORMAT else ()
     for table in ("workflows", *later, "pending_cancels", "pending_wakes", "payload_releases", *_OF_AGENTS, *_OF_RUNS):
         with closing(sql.each(f"SELECT * FROM {table}")) as rows:
             for row in rows:
