@@ -12,6 +12,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 import tallystick
 from tallystick.integrations.langgraph import run_graph
 from tallystick.runs.pitfalls import warn_once
+from tests.simulated.workflows.harness import simulated
 from tests.wait import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -84,3 +85,31 @@ async def test_a_limit_that_no_model_call_has_used_gets_a_warning(tmp_path, capl
         for node, warnings in ("awaits", 0), ("uses_tool", 1):
             await client.agent(node).run(limited_turn, node)
             assert caplog.text.count("without calling a LangChain model") == warnings
+
+
+@tallystick.step(limit=ONE)
+async def occupy(seconds):
+    await asyncio.sleep(seconds)
+
+
+@tool
+async def waits_inside(seconds: int) -> str:
+    """Call a limited step."""
+    await occupy(seconds)
+    return "done"
+
+
+@tallystick.workflow
+async def timed_turn(agent, seconds):
+    async def node(_state):
+        return {"messages": [await waits_inside.ainvoke({"seconds": seconds})]}
+
+    graph = StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile()
+    await asyncio.gather(occupy(60), run_graph(agent, graph, {"messages": []}, tool_calls={"timeout_s": 10}))
+
+
+@simulated()
+async def test_the_timeout_of_a_tool_counts_everything_but_a_wait_for_a_permit(cluster, client):
+    await client.agent("quick").run(timed_turn, 5)
+    with pytest.raises(TimeoutError, match="took longer than 10 s"):
+        await client.agent("slow").run(timed_turn, 15)

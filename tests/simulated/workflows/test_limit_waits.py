@@ -106,6 +106,29 @@ async def test_a_background_task_is_refused_only_if_its_block_awaits_it(cluster,
     assert happened == ["block", "task", "task", "block"]
 
 
+@tallystick.workflow
+async def sharing_a_pool(agent, awaits_it):
+    async def enter():
+        async with agent.limit(pool):
+            await note("inner")
+
+    async with agent.limit(pool := Limit("pool", concurrency=2)):
+        await agent.sleep(5)
+        task = asyncio.create_task(enter())
+        await (task if awaits_it else agent.sleep(30))
+    await task
+
+
+@pytest.mark.parametrize("awaits_it", [False, True])
+@simulated()
+async def test_runs_that_fill_a_pool_and_nest_it_are_refused_only_in_a_deadlock(cluster, client, awaits_it):
+    async with client.worker(sharing_a_pool):
+        runs = [await client.agent(name).start(sharing_a_pool, awaits_it) for name in "ab"]
+        ends = await asyncio.gather(*(run.result(timeout_s=100) for run in runs), return_exceptions=True)
+    assert [type(end) for end in ends if end] == [Conflict] * awaits_it
+    assert len(happened) == 2 - awaits_it
+
+
 @tallystick.step
 async def around_locked(key, count):
     await asyncio.gather(*(locked(key, 5) for _ in range(count)))
