@@ -1198,7 +1198,7 @@ class Agent:
             units: How much of the limit's rate the block uses up.
 
         Raises:
-            Conflict: `RUN_CIRCLE`, the steps and blocks around this one hold all permits.
+            Conflict: `RUN_CIRCLE`, the holders all wait for this block or for each other.
             QuotaExceeded: `PERMIT_QUOTA`, the store has too many waiters or keys.
             Unavailable: `BEHIND`, not all nodes have been upgraded.
         """

@@ -172,3 +172,19 @@ async def test_a_parked_run_continues_only_in_a_free_place(cluster, client, monk
             await run.result(timeout_s=300)
         await has_status(cancelled, "cancelled")
     assert max(itertools.accumulate((each == "begins") - (each == "ends") for each in happened)) == 2
+
+
+@tallystick.workflow
+async def locking_once(agent):
+    await locked("kept")
+    await agent.receive()
+    await note("unlimited")
+
+
+@simulated()
+async def test_a_kept_step_and_a_step_without_the_limit_take_no_permit(cluster, client, called):
+    async with client.worker(locking_once):
+        await has_status(run := await client.agent("a").start(locking_once), "waiting")
+        await client.agent("a").send("continue")
+        await run.result(timeout_s=60)
+    assert (happened, called["AskPermit"]) == (["kept", "unlimited"], 1)
