@@ -8,9 +8,15 @@ from contextlib import contextmanager
 from tallystick.errors import Invalid, Reason, TallystickError, Unavailable
 
 
+def upgrade_needed(message: str, advice: str | None = None) -> Unavailable:
+    """Return the error for a call that a node is too old for."""
+    return Unavailable(message, reason=Reason.BEHIND, metadata={"why": "version"}, advice=advice)
+
+
 def needs_upgrade(error: TallystickError) -> bool:
     """Return whether a node is too old for a call. One that only has to catch up gives the same reason."""
-    return error.reason is Reason.BEHIND and any(each in error.message for each in ("are upgraded", "a newer node"))
+    is_of_released_node = "once all nodes are upgraded to this version" in error.message  # Up to 0.3.0 it has no `why`.
+    return error.reason is Reason.BEHIND and (error.metadata.get("why") == "version" or is_of_released_node)
 
 
 @contextmanager
@@ -23,6 +29,6 @@ def needs_upgraded_nodes(what: str) -> Iterator[None]:
             raise
         if "folder" in error.metadata:
             message = f"{what} needs a newer node than the one that runs for {error.metadata['folder']}"
-            raise Unavailable(message, reason=Reason.BEHIND, advice=error.advice) from error
+            raise upgrade_needed(message, error.advice) from error
         message = f"{what} works only once all nodes are upgraded to the version of this client"
-        raise Unavailable(message, reason=Reason.BEHIND) from error
+        raise upgrade_needed(message) from error

@@ -69,12 +69,13 @@ from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
 from tallystick.retention import CompactedLog
 from tallystick.runs import races
-from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step
+from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step, warn_of_wait
 from tallystick.runs.json_conversion import reader
 from tallystick.runs.large_results import looks_like_reference
-from tallystick.runs.lasting import is_unrecorded, marking
+from tallystick.runs.lasting import marking
 from tallystick.runs.lifecycle import Runs
 from tallystick.runs.limit_block import LimitBlock
+from tallystick.runs.named_steps import watch_step
 from tallystick.runs.pause import Pause, PauseLeases
 from tallystick.runs.pitfalls import used_outbox_in_workflow
 from tallystick.runs.questions import Questions
@@ -1072,11 +1073,10 @@ class Agent:
             Refused: the change was refused. The step is completed.
             StaleOwner: another client holds the lease.
         """
-        key, call = (self._ref.namespace, self.name, self.branch), None
-        if (scope := CURRENT.get()) is not None and is_unrecorded(scope, key, name):
-            call = await scope.run.replay.check_named_step(scope.caller(), name)
-            name = call.name
-        loaded = self._steps.loaded(name)
+        key, call, loaded = (self._ref.namespace, self.name, self.branch), None, None
+        if (scope := CURRENT.get()) is not None:
+            call, name, loaded = await watch_step(scope, key, self._steps, name)
+        loaded = loaded or self._steps.loaded(name)
         if loaded is not None:
             self._arguments.check(name, args, stacklevel=2)
             if looks_like_reference(loaded):
@@ -1088,7 +1088,7 @@ class Agent:
         wanted = None if change is None else StepChange(change, schema_version, expected_seq)
         background, block = self._calls.background, self._fence.renewed_while_blocked
         rules = StepPolicy(on_ambiguous, on_failed, cause, timeout_s, background, self.name, wanted, block)
-        async with self._calls.running_steps.hold((*key, name)):
+        async with self._calls.running_steps.hold((*key, name), warn_of_wait):
             with self._fence.renewed_in_step(name), marking(call) if call else nullcontext():
                 result, has_run = await run_step(self._steps, name, effect, args, rules)
         if has_run:

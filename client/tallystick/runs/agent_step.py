@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import logging
 import warnings
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -16,7 +17,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias, cast
 from tallystick._inspection.stacks import callers
 from tallystick._model.json import JSONLike, encode
 from tallystick._model.shaped import decode_result, encode_result
-from tallystick._model.step_names import is_bookkeeping
+from tallystick._model.step_names import is_bookkeeping, readable_name
 from tallystick._rpc.cancellation import Background
 from tallystick._util.signatures import signature
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
@@ -49,6 +50,8 @@ REMEMBERED_STEPS: Final = 10_000
 """Maximum number of steps whose arguments an `Agent` object remembers."""
 
 _SHOWN_CHARS: Final = 80
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +108,17 @@ async def run_step(
             )
         return begun.step.result_json, False
     return await _run_effect(steps, begun.step, call, policy), True
+
+
+def warn_of_wait(step: tuple[str, str, str, str]) -> None:
+    """Say why a call doesn't begin. `step` has its namespace, agent, branch and name."""
+    _, agent, _, name = step
+    logger.warning(
+        "step %s of agent %s waits until the same call has ended in another task, so that it doesn't run twice at "
+        "once. A cancelled run leaves such a task behind if it has used asyncio.shield",
+        readable_name(name).partition(":")[0],  # The values of `once_per` stay out of the log.
+        agent,
+    )
 
 
 async def _start_step(steps: Steps, name: str, before: Step | None, policy: StepPolicy) -> BegunStep:

@@ -16,7 +16,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from tallystick.runs.equal_calls import Origin, Origins
-from tallystick.runs.identity import ASK, NAMED_STEP, STEP, call_digest, call_parts, once_name, once_values
+from tallystick.runs.identity import ASK, NAMED_STEP, OTHERS_STEP, STEP, call_digest, call_parts, once_name, once_values
 from tallystick.runs.log import RunLog
 from tallystick.runs.mix_ups import MixUps
 from tallystick.runs.notes import DIVERGED, KEPT, Notes
@@ -50,9 +50,8 @@ class Candidates:
         replaced = [each for each in self._stored.unasked_lasting(scope) if _replaces(call, each)]
         lasting = await self._happened(await self._outside_asked_steps(replaced, scope), call)
         if not call.effect:
-            return list(lasting)[:CANDIDATES]
-        mixed_up = await self._mix_ups.taken_by_others(call) or await self._mix_ups.displaced(call)
-        if taken := await self._happened(mixed_up, call):
+            return ([each for each in lasting if not each.is_doubtful] or list(lasting))[:CANDIDATES]
+        if taken := await self._happened(await self._mix_ups.before(call), call):
             return list(taken)
         async with self._searching:
             if not is_shared or (alike := self._alike.get(kind)) is None:
@@ -69,8 +68,10 @@ class Candidates:
         stored = self._stored
         labels = {call_parts(name)[0]: None for name, each in stored.by_name.items() if each.id not in scope.asked}
         labels.pop(ASK, None)  # No replay asks again whether a step has happened.
+        if not scope.run.workflow:  # A plain run may skip the lasting steps that are done.
+            labels.pop(OTHERS_STEP, None)
         found = [each for label in labels for each in await stored.unasked(scope, label)]
-        if scope.run.workflow:  # A plain run may skip the lasting steps that are done.
+        if scope.run.workflow:
             own = [each for each in stored.unasked_lasting(scope) if not each.may_be_foreign]
             found += await self._outside_asked_steps(own, scope)
         return list(filter(self._is_open, found))

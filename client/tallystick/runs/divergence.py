@@ -18,7 +18,7 @@ from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.candidates import CANDIDATES, Candidates
 from tallystick.runs.equal_calls import Origin, Origins
-from tallystick.runs.identity import ONCE, call_name, call_parts, stored_label
+from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, call_name, call_parts, stored_label
 from tallystick.runs.log import RunLog, returning
 from tallystick.runs.mix_ups import MixUps
 from tallystick.runs.notes import DIVERGED, KEPT, Note, Notes
@@ -46,6 +46,8 @@ _DISPLACED: Final = (
     " more often than before, and an earlier call has got a result that was stored for other arguments. If a call was "
     "inserted, it hasn't been made, and this one is the stored call"
 )
+_DOUBTED: Final = digest_of([NAMED_STEP])
+"""The key of the one warning that a run gets about steps which may not be its own."""
 
 logger = logging.getLogger(__name__)
 
@@ -92,6 +94,12 @@ class Divergence:
             call.name = kept.value["stored"]
             self.kept[call.name], call.is_kept = kept, True
 
+    def ask_for(self, call: Call) -> None:
+        """Record a call of `agent.step`, which its name identifies."""
+        self.take_kept_name(call)
+        call.caller.scope.record_call(call.name)
+        self.call_is_identified(call)
+
     def call_is_identified(self, call: Call) -> None:
         """Record how far a task has come. A stored call that was taken for replaced counts again if asked for."""
         task = POOL_TASK.get() or caller_thread.get() or asyncio.current_task()
@@ -119,9 +127,8 @@ class Divergence:
 
     async def check(self, call: Call) -> bool:
         """Warn, or hold the run, if a new effect passes over a stored one. Return False if there was no such one."""
-        if not (passed := await self.candidates.of(call)):
-            for stored in await self.mix_ups.displaced(call, if_last=True):
-                self._warn_of_mix_up(call, stored, f"it calls {call.label}{_DISPLACED}, so it may happen twice")
+        passed = await self.candidates.of(call)
+        if not passed or (passed[0].is_doubtful and self._notes.get(DIVERGED, _DOUBTED)):
             return False
         if self._noted is None:
             self._noted = {note.value["new"] for note in self._notes.of_kind(DIVERGED)}
@@ -201,32 +208,44 @@ class Divergence:
                 ". The stored call doesn't say whether it was made inside another step. If it was, and the code is "
                 "unchanged, this is a different call, which should be made"
             )
-        decide = self.decide
-        if call.caller.handling is None and all(each.origin.in_handler for each in passed):
+        if passed[0].is_doubtful:
+            problem += f". The log doesn't say whether this run made the step {passed[0].name!r}. If not, all is well"
+            self._warn(call, passed, problem, _DOUBTED)
+            return
+        decide, mixed_up = self.decide, await self.mix_ups.before(call)
+        if call.caller.handling is None and all(map(self._was_in_handler, passed)):
             problem += (
                 ". The stored call was made while an error was being handled. If it only reported that error or "
                 "cleaned up, this is a different call, which should be made"
             )
-            if await self._only_tries_again(call.caller.scope):
+            if await self._only_tries_again(call.caller.scope, has_origins=bool(passed[0].origin.effect)):
                 decide = None
         decision = await decide(call, passed, problem) if decide else None
         if decision is None:
-            self._warn(call, passed, problem)
+            # A note about a stored call is withdrawn when a replay asks for that call, as it does after a mix-up.
+            self._warn(call, passed, problem, digest_of([call.name]) if passed[0] in mixed_up else passed[0].id)
         elif decision.keeps:
-            if decision.stored in await self.mix_ups.taken_by_others(call):
+            if decision.stored in mixed_up:
                 self._warn_of_mix_up(call, decision.stored)
             await self._keep(call, decision.stored)
         else:
             self._notes.add(DIVERGED, decision.stored.id, {"new": call.name})
 
-    async def _only_tries_again(self, scope: Scope) -> bool:
+    async def _only_tries_again(self, scope: Scope, *, has_origins: bool) -> bool:
         """Return whether the run or a step is tried again, and has passed over no call outside handlers so far."""
         if not (self.was_retried or any(each.attempt > 1 for each in scope.chain)):
             return False
         unasked = await self.candidates.unasked(scope)
-        return all(each.origin.in_handler or each.seq > self._stored.asked_seq for each in unasked)
+        passed = {each for each in unasked if each.seq <= self._stored.asked_seq and not self._was_in_handler(each)}
+        return not passed if has_origins else passed == await self._stored.inside_asked_steps(passed, scope)
 
-    def _warn(self, call: Call, passed: Sequence[StoredCall], problem: str) -> None:
+    def _was_in_handler(self, stored: StoredCall) -> bool:
+        """0.3.0 didn't store this. Its call counts if it lies between a stored failure and the retry of that."""
+        if stored.origin.effect:
+            return bool(stored.origin.in_handler)
+        return any(failed < stored.seq < retried for failed, retried in self._notes.retried_failures)
+
+    def _warn(self, call: Call, passed: Sequence[StoredCall], problem: str, key: str) -> None:
         warning = (
             f"a run of agent {self._agent} goes another way in its replay: {problem}. Use a workflow with "
             "strict=True to stop it before such a call, or say with identified_by which arguments identify a step"
@@ -239,7 +258,7 @@ class Divergence:
             self._notes.add(DIVERGED, digest_of([call.name]), {**value, "unless_asked": ids})
         else:
             logger.warning("%s", warning)
-            self._notes.add(DIVERGED, passed[0].id, value)
+            self._notes.add(DIVERGED, key, value)
 
     async def _keep(self, call: Call, stored: StoredCall) -> None:
         """Give a call the name, and so the result and the effect key, of a stored one."""
@@ -254,6 +273,8 @@ class Divergence:
 
 
 def _difference(call: Call, stored: StoredCall) -> str:
+    if call.label == OTHERS_STEP:
+        return " on another agent, and with another name than it did before"
     if stored.lasting and (call.once_per is not None or stored.label != call.label):
         return f", which may be its stored call of {stored.label} with another name or another once_per"
     if call.given and stored.origin.given and call_parts(stored.name)[1] == call.digest:

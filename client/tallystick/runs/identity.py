@@ -46,6 +46,7 @@ ONCE_PER: Final[dict[str, tuple[str, ...]]] = {}
 """By label, the parameters in `once_per` of the steps that this process has defined with that option."""
 
 NAMED_STEP: Final = "agent.step"
+OTHERS_STEP: Final = NOTE + NAMED_STEP
 LIMIT: Final = "agent.limit"
 IN_LOOP: Final = ("loop", "place")
 """The parameters that identify a call in the loop of a framework's agent."""

@@ -333,8 +333,10 @@ class Runs:
             return
         if found.earlier or (start.may_have_lasting_steps if start else not self._has_ended_run):
             ends = [each.begun_unix_ms for each in (start.steps if start else ()) if each.name.endswith(ended_name(""))]
-            first_seq = min((each.begun_seq for each in found.earlier), default=math.inf)
-            calls = await lasting_calls(log, found.name, since_unix_ms=max(ends, default=0), first_seq=first_seq)
+            first_seq, first = min(((each.begun_seq, each.name) for each in found.earlier), default=(math.inf, ""))
+            since, epoch = max(ends, default=0), self._agent.epoch
+            epochs = range(await log.epoch_of(first) if first else epoch - 1, epoch)
+            calls = await lasting_calls(log, found.name, since_unix_ms=since, epochs=epochs, first_seq=first_seq)
             replay.stored.load_lasting(calls)
 
     async def _load(self, run: Run, function: Callable[..., object], found: _Found) -> None:

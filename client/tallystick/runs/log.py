@@ -24,7 +24,7 @@ from tallystick._model.json import JSON
 from tallystick._model.log import MAIN, Consistency, Operation, OperationKind
 from tallystick._model.step_names import is_bookkeeping
 from tallystick.errors import Compacted, Invalid, NotFound, Reason, Refused, TallystickError
-from tallystick.runs.agent_step import NOT_BEGUN, not_stored, recording_failure
+from tallystick.runs.agent_step import NOT_BEGUN, not_stored, recording_failure, warn_of_wait
 from tallystick.runs.identity import ONCE
 from tallystick.runs.previews import preview_of
 from tallystick.runs.recorded_arguments import CallArguments
@@ -251,7 +251,9 @@ class AgentLog:
     async def _in_one_commit(self, name: str, effect: Callable[[], Awaitable[JSON]], cause: str) -> JSON:
         """Make an attempt whose begin is deferred. It returns and raises what `Agent.step` would."""
         ref = self._writer.ref
-        async with self._writer.calls.running_steps.hold((ref.namespace, ref.agent, ref.branch or MAIN, name)):
+        async with self._writer.calls.running_steps.hold(
+            (ref.namespace, ref.agent, ref.branch or MAIN, name), warn_of_wait
+        ):
             begin = self._unstored[name] = DeferredBegin(self._writer, name, cause)
             with self.fence.renewed_in_step(name):
                 try:
@@ -358,6 +360,11 @@ class AgentLog:
                 return
             request.lasting.before_seq, request.after = steps[-1].begun_seq, steps[-1].name
             request.limit = min(PAGE, 4 * request.limit)
+
+    async def epoch_of(self, name: str) -> int:
+        """Return the epoch of the lease under which a step began, without reading its result."""
+        page = await self._list(step_pb2.ListStepsRequest(after=name_before(name), limit=1))
+        return page.steps[0].epoch if page.steps else 0
 
     async def used_prefixes(self, prefixes: Sequence[str]) -> list[str]:
         """Return those prefixes that the name of a step has. With an older node, return them all."""

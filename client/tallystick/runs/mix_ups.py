@@ -39,7 +39,7 @@ class MixUps:
         is_one_of_several = call.given and self._origins.has_count(call.digest, 1 if call.count > 1 else 2)
         return await self._stored.with_arguments(call.label, call.digest, call.given) if is_one_of_several else {}
 
-    async def taken_by_others(self, call: Call) -> list[StoredCall]:
+    async def _taken_by_others(self, call: Call) -> list[StoredCall]:
         """Return those of them whose results have gone to calls with other arguments."""
         exact = await self.with_arguments(call)
         newest = () if call.count in exact else itertools.islice(reversed(exact.values()), _COMPARED)
@@ -51,16 +51,16 @@ class MixUps:
         if call.count in await self.with_arguments(call):
             self._highest_counts[key] = call.count
             return None
-        if taken := await self.taken_by_others(call):
+        if taken := await self._taken_by_others(call):
             return taken[0]
         return stored if stored and stored.origin.given and self._highest_counts.get(key, 0) > call.count else None
 
-    async def displaced(self, call: Call, *, if_last: bool = False) -> list[StoredCall]:
-        """Return the equal call before a new one, if it has changed and the run has continued without the new one.
+    async def before(self, call: Call) -> list[StoredCall]:
+        """For a new call, return the stored ones that may be its own, though other calls have got their results."""
+        return await self._taken_by_others(call) or await self._displaced(call)
 
-        Args:
-            if_last: also return it if nothing was stored after it. The run may then just have been interrupted there.
-        """
+    async def _displaced(self, call: Call) -> list[StoredCall]:
+        """Return the equal call before a new one if it has changed, unless the replay has met all that followed it."""
         scope, stored = call.caller.scope, self._stored
         if self.has_waited or not call.given:
             return []
@@ -71,4 +71,4 @@ class MixUps:
         if before.origin.given in ("", self.asked_with[before]):
             return []
         went_on = any(each.seq > stored.asked_seq for each in await stored.unasked_after(scope, before.name))
-        return [before] if went_on or (if_last and stored.asked_seq == before.seq) else []
+        return [before] if went_on or stored.asked_seq == before.seq else []

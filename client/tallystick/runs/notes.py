@@ -7,6 +7,7 @@ note is withdrawn by a later one that names it.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, cast
@@ -81,9 +82,14 @@ class Note:
 
 
 class Notes:
-    """The notes of one run."""
+    """The notes of one run.
+
+    Attributes:
+        retried_failures: for each failure of an earlier execution that was withdrawn, the seqs between which it held.
+    """
 
     def __init__(self, run: str, log: RunLog) -> None:
+        self.retried_failures: list[tuple[int, float]] = []
         self._run = run
         self._log = log
         self._notes: dict[tuple[str, str], Note] = {}
@@ -102,8 +108,10 @@ class Notes:
             if step.is_completed and (stored := await self._log.find(step.name)) is not None:
                 value = cast("dict[str, Any]", stored.result)
                 found.append(Note(step.name, _KINDS[label], key, value, seq=step.ended_seq, was_sent=True))
-        forgotten = {name for note in found if note.kind != OBJECT for name in note.value.get("names", ())}
+        forgotten = {name: note.seq for note in found if note.kind != OBJECT for name in note.value.get("names", ())}
         self._notes = {(note.kind, note.key): note for note in found if note.name not in forgotten}
+        failures = (note for note in found if note.kind == FAILURE and note.name in forgotten)
+        self.retried_failures = [(note.seq, forgotten[note.name]) for note in failures]
         return found
 
     def get(self, kind: str, key: str) -> Note | None:
@@ -150,6 +158,8 @@ class Notes:
         for note in notes:
             if self._notes.get((note.kind, note.key)) is note:
                 del self._notes[note.kind, note.key]
+                if note.kind == FAILURE and note.seq:
+                    self.retried_failures.append((note.seq, math.inf))
             self._unwritten.pop(note, None)
             if note.was_sent:
                 names.append(note.name)

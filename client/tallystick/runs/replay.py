@@ -191,6 +191,9 @@ class Control(Protocol):
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call, or the cancel."""
 
+    def calling(self, scope: Scope) -> AbstractAsyncContextManager[None]:
+        """Count work that doesn't take this path as a call, and refuse it if the run is suspended or held."""
+
     def replays_cancel(self, label: str) -> bool:
         """Return whether a later execution takes the same way after a call of this kind was cancelled."""
 
@@ -355,9 +358,7 @@ class Replay:
         call, divergence = Call(caller, NAMED_STEP, digest_of([NAMED_STEP, name]), name, once_per=()), self.divergence
         if self.stored.lasting:
             call.cause = Origin(outer=",".join(each.id for each in caller.scope.chain[1 : 1 + _OUTER_STEPS])).cause
-            divergence.take_kept_name(call)
-            caller.scope.record_call(call.name)
-            divergence.call_is_identified(call)
+            divergence.ask_for(call)
             with outside_runs():
                 if self.stored.get(call.name):
                     await divergence.check_result_is_own(call)
@@ -561,6 +562,10 @@ class Replay:
     def was_stored(self, call: Call) -> None:
         """Record that the result of a call is stored. The next attempt at an outer step looks for it."""
         self._completed[call.name] = 0
+
+    def has_result(self, call: Call) -> bool:
+        """Return whether the result of a call is known to be stored."""
+        return call.name in self._completed
 
     def add_note(self, kind: str, call: Call, **value: JSON) -> Note:
         """Make a note about a call. It is stored before the next call is made."""

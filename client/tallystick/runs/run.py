@@ -279,7 +279,7 @@ class Run:
         calling_loop = asyncio.get_running_loop()
 
         async def keyed(effect_key: str) -> JSON:
-            return await _on_loop(calling_loop, lambda: effect(effect_key))
+            return await on_loop(calling_loop, lambda: effect(effect_key))
 
         return await self.call(
             scope, label, identity, lambda call: self.replay.store(call, keyed), target, digest, values
@@ -299,7 +299,7 @@ class Run:
         call = Call(scope.caller(), label, digest or call_digest(label, scope.inside, identity))
         call.values, call.digest_now = values, partial(call_digest, label, scope.inside, identity)
         call.effect = "" if target is None else digest_of(target)
-        return await _on_loop(self.loop, lambda: self.replay.call(call, make))
+        return await on_loop(self.loop, lambda: self.replay.call(call, make))
 
     async def ask(
         self, scope: Scope, value: JSON, response_schema: JSON, timeout_s: float | None, question_id: str | None = None
@@ -342,7 +342,9 @@ async def recorded(
     return await scope.run.record(scope, label, identity, effect, target=target, values=values)
 
 
-async def _on_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[JSON]]) -> JSON:
+async def on_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[JSON]]) -> JSON:
+    """Do work on an event loop, as code that belongs to no run."""
+
     async def outside() -> JSON:
         with outside_runs():
             return await work()

@@ -17,9 +17,11 @@ from tallystick.errors import Compacted
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import (
     CHILD,
+    NAMED_STEP,
     NOTE,
     ONCE,
     ONCE_PER,
+    OTHERS_STEP,
     STEP_LABELS,
     call_parts,
     function_in,
@@ -52,6 +54,11 @@ class StoredCall:
     @property
     def label(self) -> str:
         return self.lasting or function_in(self.name)
+
+    @property
+    def is_doubtful(self) -> bool:
+        """Whether it is an `agent.step` that only its place in the log connects with the run."""
+        return self.may_be_foreign and self.lasting == NAMED_STEP
 
     @property
     def is_undefined(self) -> bool:
@@ -107,7 +114,7 @@ class StoredCalls:
     def load(self, steps: Iterable[EarlierStep]) -> None:
         """Learn the calls of earlier executions."""
         for step in sorted(steps, key=lambda step: step.begun_seq):
-            if not (label := call_parts(step.name)[0]).startswith(NOTE):
+            if not (label := call_parts(step.name)[0]).startswith(NOTE) or label == OTHERS_STEP:
                 self.by_name[step.name] = stored = StoredCall(step.name, digest_of(step.name), step)
                 self._earlier[label].append(stored)
         self._labels = {label for label in self._earlier if not label.startswith(CHILD)}

@@ -242,7 +242,6 @@ class _DryExecution(Execution):
         for call in self._dry.stopped:
             if call.effect and not stored.get(call.name):
                 found += await divergence.candidates.of(call)
-                found += await divergence.mix_ups.displaced(call, if_last=True)
         return list(dict.fromkeys(found + divergence.mixed_up))
 
     def _is_effect(self, stored: StoredCall) -> bool:

@@ -168,6 +168,13 @@ class WorkflowControl:
             self._cancellation.call_ends(call, error)
             self._suspension.count_call(call.caller.scope, -1)
 
+    @asynccontextmanager
+    async def calling(self, scope: Scope) -> AsyncGenerator[None]:
+        with self._suspension.calling(scope):
+            await self._suspension.check_not_held(scope)
+            await self._suspension.check_not_over()
+            yield
+
     def replays_cancel(self, label: str) -> bool:
         return self._cancellation.is_delivered or label in WAITS or label in self._cancellation.own_errors
 

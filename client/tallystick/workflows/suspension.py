@@ -392,7 +392,8 @@ class Suspension:
         elif self._awake_looks == _AWAKE_LOOKS and self._code.survey().is_any_at_work():
             warn_once(
                 f"workflow {self._stored.workflow} keeps its worker during a long wait, since one of its tasks or "
-                "threads is busy outside a step. Put slow work into steps, and use agent.sleep for timers"
+                "threads is busy outside a step or waits in an anyio task group. Put slow work into steps, use "
+                "agent.sleep for timers, and use asyncio.TaskGroup around long waits"
             )
         self._idle_timer = self._loop.call_later(_LOOK_AGAIN_S, self._begin_suspending)
         self._offer_place()

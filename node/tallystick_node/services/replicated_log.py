@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence, 
 from dataclasses import dataclass
 from typing import Final, TypeVar, cast
 
+from tallystick._rpc.older_nodes import upgrade_needed
 from tallystick.errors import (
     Compacted,
     Corrupt,
@@ -311,7 +312,7 @@ class ReplicatedLog:
             Unavailable: `BEHIND`, a member has an older version.
         """
         if not await self.has_version(needed, timeout_s):
-            raise Unavailable(f"{what} works only once all nodes are upgraded to this version", reason=Reason.BEHIND)
+            raise upgrade_needed(f"{what} works only once all nodes are upgraded to this version")
 
     async def has_version(self, needed: Since, timeout_s: float) -> bool:
         """Return whether every member reads the commands of a version, after catching up if it doesn't seem so."""

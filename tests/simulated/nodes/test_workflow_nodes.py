@@ -173,7 +173,7 @@ def test_nothing_is_stored_before_all_nodes_read_it(monkeypatch):
             ):
                 with pytest.raises(Unavailable, match="once all nodes are upgraded") as refused:
                     await call()
-                assert refused.value.reason is Reason.BEHIND
+                assert refused.value.reason is Reason.BEHIND and refused.value.metadata["why"] == "version"
             assert format_of(cluster, "a") == FORMAT
 
     monkeypatch.setattr(Replica, "version", Since.WORKFLOWS - 1)

@@ -182,6 +182,15 @@ async def with_named_step(name):
     await tallystick.current_run().agent.step(name, charge)
 
 
+def on_other_agent(name, effect=charge):
+    return tallystick.current_run().agent.client.agent("b").step(name, effect)
+
+
+@tallystick.step
+async def with_step_of_other(name):
+    await on_other_agent(name)
+
+
 async def tool_of_renamed_agent(_):
     with open_loop(code.prompt) as loop:
         await loop.call(f"model/{loop.name}", 1, lambda: asyncio.sleep(0), ONE_ATTEMPT)
@@ -195,6 +204,8 @@ async def tool_of_renamed_agent(_):
         lambda _: redefined({"once_per": ["order", "text"]})(7, "x"),
         lambda agent: agent.step(code.prompt, charge),
         lambda _: with_named_step(code.prompt),
+        lambda _: on_other_agent(code.prompt),
+        lambda _: with_step_of_other(code.prompt),
         tool_of_renamed_agent,
     ],
 )
@@ -308,7 +319,15 @@ async def interrupted_once(agent):
         raise asyncio.CancelledError  # Like a kill, this stores nothing.
 
 
-@pytest.mark.parametrize(("body", "is_old"), [*((each, False) for each in RENAMED), (RENAMED[0], True)])
+@pytest.mark.parametrize(
+    ("body", "is_old"),
+    [
+        *((each, False) for each in RENAMED),
+        (RENAMED[0], True),
+        (RENAMED[2], True),
+        (lambda _: on_other_agent(code.prompt), False),
+    ],
+)
 @simulated()
 async def test_a_plain_run_that_has_only_a_lasting_step_warns_of_its_new_name(cluster, client, caplog, body, is_old):
     code.body = body
@@ -334,6 +353,79 @@ async def test_nested_named_steps_and_those_of_others_raise_no_alarm(cluster, cl
     code.prompt = "new"
     await client.agent("a").run(interrupted_once)
     assert len(bank) == 30 and "twice" not in caplog.text
+
+
+@simulated()
+async def test_unchanged_steps_on_another_agent_raise_no_alarm(cluster, client, caplog):
+    async def body(agent):
+        await on_other_agent("outer", lambda: on_other_agent("inner"))
+        await asyncio.gather(on_other_agent("twin"), on_other_agent("twin"), with_step_of_other("inside"))
+        try:
+            await agent.receive()
+        finally:
+            await on_other_agent("later")
+
+    run = await before_deploy(client, body)
+    assert len(bank) == 3 and (await checked(client)).is_unchanged
+    await client.agent("a").send("end")
+    await finished(client, run)
+    assert len(bank) == 4 and not caplog.messages
+
+
+@tallystick.step(attempts=1)
+async def fails_at_first():
+    return {"new": 1}[code.prompt]
+
+
+async def retried_after_upgrade(client, body):
+    code.body = body
+    async with client.worker(deployed, strict=True):
+        with without_origins():
+            run = await client.agent("a").start(deployed)
+            await has_status(run, "failed")
+        code.prompt = "new"
+        await run.retry()
+        await has_status(run, "waiting")
+    return await run.info()
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+@pytest.mark.parametrize("is_plain", [False, True])
+@simulated()
+async def test_an_old_run_that_has_failed_warns_once_of_renamed_steps(cluster, client, caplog, is_plain, is_renamed):
+    async def body(agent):
+        await agent.step(code.prompt if is_renamed else "same", charge)
+        await fails_at_first()
+        await agent.step("later", charge)
+
+    with without_origins():
+        await client.agent("a").run(with_other_step)
+    if is_plain:
+        with without_origins(), pytest.raises(KeyError):
+            await client.agent("a").run(body)
+        code.prompt = "new"
+        await client.agent("a").run(body)
+    else:
+        assert not (await retried_after_upgrade(client, body)).is_held
+    assert caplog.text.count("may happen twice") == is_renamed
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+@simulated()
+async def test_the_handler_of_an_old_run_does_not_hold_its_retry(cluster, client, is_changed):
+    async def body(agent):
+        await checkout("")
+        await agent.update({"status": is_changed and code.prompt})
+        try:
+            await fails_at_first()
+        except KeyError:
+            await agent.update({"status": "failed"})
+            raise
+        await agent.sleep(1)
+        await agent.update({"status": "done"})
+
+    assert (await retried_after_upgrade(client, body)).is_held == is_changed
+    assert await client.agent("a").get_state() == {"status": "failed" if is_changed else "done"}
 
 
 async def with_other_step(agent):
@@ -396,12 +488,25 @@ async def test_an_inserted_counted_effect_is_noticed_if_the_arguments_change_too
 
     run = await before_deploy(client, body)
     assert repeated(await checked(client)) == ["pay"]
-    if went_on:
-        async with client.worker(deployed, strict=True):
-            assert "was inserted" in (await is_held(run)).detail and len(bank) == 1
-    else:
-        await finished(client, run)
-        assert "was inserted" in (await run.info()).warnings[0]
+    async with client.worker(deployed, strict=True):
+        assert "was inserted" in (await is_held(run)).detail and len(bank) == 1
+        await run.resolve("repeat")
+        await run.result(timeout_s=60)
+    assert len(bank) == 2
+
+
+@simulated()
+async def test_the_warning_of_an_inserted_effect_outlasts_later_replays(cluster, client):
+    async def body(agent):
+        await with_added_fee(lambda order, text: paying(identified_by=())(order, text + code.prompt))
+        await agent.receive()
+        await agent.sleep(10)
+
+    run = await before_deploy(client, body)
+    await client.agent("a").send("end")
+    async with client.worker(deployed):
+        await run.result(timeout_s=60)
+    assert "was inserted" in (await run.info()).warnings[0]
 
 
 @simulated()

@@ -13,7 +13,8 @@ from pydantic import BaseModel, Field
 
 import tallystick
 from tallystick import Invalid, RunCancelled, testing
-from tests.simulated.workflows.harness import happened, has_status, note, simulated
+from tallystick.runs.pitfalls import warn_once
+from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
 
 
 @tallystick.step
@@ -220,3 +221,38 @@ async def grouping(agent):
 async def test_a_failed_task_group_does_not_hide_that_a_step_has_raised_a_cancel(cluster, client):
     await cancel_when_suspended(client, grouping)
     assert happened == ["closed"]
+
+
+@pytest.mark.slow
+@simulated()
+async def test_a_run_says_that_it_waits_for_the_shielded_step_of_a_cancelled_one(cluster, client, caplog):
+    @tallystick.step
+    async def shielded(*, effect_key):
+        happened.append("begun")
+        await asyncio.sleep(8)
+        happened.append("ended")
+
+    async def body(agent):
+        await asyncio.shield(shielded())
+
+    agent = client.agent("a")
+    first = asyncio.create_task(agent.run(body))
+    await has_happened("begun")
+    first.cancel()
+    await agent.run(body)
+    assert happened == ["begun", "ended"]
+    assert caplog.text.count("shielded of agent a waits until the same call has ended") == 1
+
+
+@tallystick.workflow
+async def in_anyio_group(agent):
+    async with anyio.create_task_group() as group:
+        group.start_soon(agent.sleep, 70)
+
+
+@pytest.mark.slow
+@simulated()
+async def test_a_long_wait_in_an_anyio_task_group_says_how_to_free_the_worker(cluster, client, caplog):
+    warn_once.cache_clear()
+    await client.agent("a").run(in_anyio_group)
+    assert caplog.text.count("use asyncio.TaskGroup") == 1

@@ -32,6 +32,7 @@ from tallystick.integrations.langgraph.names import Place, effects_agent
 from tallystick.integrations.langgraph.nested_effects import locked, warn_if_repeated
 from tallystick.integrations.langgraph.saver import SaverParts, TallystickSaver, parts_of
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
+from tallystick.runs.lasting import unwatched
 
 T = TypeVar("T")
 
@@ -134,7 +135,8 @@ class _Task:
         async with locked(client, agent.name, first):
             step = await Slots(agent, first, self.taken, stored_calls).step_of(self.call)
         await warn_if_repeated(client, self.checkpoints, self.ns, self.call.name)
-        return await agent.step(step, effect, *self.call.args, on_ambiguous=on_ambiguous, on_failed=on_failed)
+        with unwatched(step):  # The graph skips a finished task, so a replay need not ask for its effects.
+            return await agent.step(step, effect, *self.call.args, on_ambiguous=on_ambiguous, on_failed=on_failed)
 
     async def _wait(self, client: Client, place: Place, checkpoint_id: str) -> None:
         loop = asyncio.get_running_loop()

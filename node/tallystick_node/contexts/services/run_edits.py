@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final
 
 from tallystick._rpc.cancellation import cancel_all
+from tallystick._rpc.older_nodes import upgrade_needed
 from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick.errors import Compacted, Conflict, Reason, TallystickError, Unavailable, Undecided
 from tallystick.peer.v1 import peer_pb2
@@ -141,7 +142,7 @@ class RunEditService:
         record = await self._registry.describe(ref.namespace, ref.name, newest)
         if self._version() < Since.RUN_EDITS:
             message = "a workflow can read and edit contexts only once all nodes are upgraded to this version"
-            raise Unavailable(message, reason=Reason.BEHIND)
+            raise upgrade_needed(message)
         return record
 
     @contextlib.asynccontextmanager
