@@ -46,6 +46,11 @@ _DISPLACED: Final = (
     " more often than before, and an earlier call has got a result that was stored for other arguments. If a call was "
     "inserted, it hasn't been made, and this one is the stored call"
 )
+_USE_STRICT: Final = (
+    "Use a workflow with strict=True to stop it before such a call, or say with identified_by which arguments identify "
+    "a step"
+)
+_KEEP_NAMES: Final = "Keep the names that you give to agent.step while runs are open"
 _DOUBTED: Final = digest_of([NAMED_STEP])
 """The key of the one warning that a run gets about steps which may not be its own."""
 
@@ -209,7 +214,7 @@ class Divergence:
                 "unchanged, this is a different call, which should be made"
             )
         if passed[0].is_doubtful:
-            problem += f". The log doesn't say whether this run made the step {passed[0].name!r}. If not, all is well"
+            problem += f". The log doesn't say whether this run or other code made the step {passed[0].name!r}"
             self._warn(call, passed, problem, _DOUBTED)
             return
         decide, mixed_up = self.decide, await self.mix_ups.before(call)
@@ -246,10 +251,8 @@ class Divergence:
         return any(failed < stored.seq < retried for failed, retried in self._notes.retried_failures)
 
     def _warn(self, call: Call, passed: Sequence[StoredCall], problem: str, key: str) -> None:
-        warning = (
-            f"a run of agent {self._agent} goes another way in its replay: {problem}. Use a workflow with "
-            "strict=True to stop it before such a call, or say with identified_by which arguments identify a step"
-        )
+        advice = _KEEP_NAMES if call.label in (NAMED_STEP, OTHERS_STEP) else _USE_STRICT
+        warning = f"a run of agent {self._agent} goes another way in its replay: {problem}. {advice}"
         root, value = call.caller.scope.chain[0], {"new": call.name, "warning": warning}
         # The tasks that queue behind this one in a pool can ask for their calls only after it.
         has_queue = not root.run.workflow and 0 in list(root.run.threads.values())

@@ -10,7 +10,7 @@ from langgraph.func import task
 from langgraph.types import RetryPolicy, interrupt
 
 import tallystick
-from tallystick.integrations.langgraph import TallystickSaver, run_graph
+from tallystick.integrations.langgraph import TallystickSaver, aonce, run_graph
 from tallystick.runs.pitfalls import warn_once
 from tests.integrations.durable_scenario import INPUT_TOKENS, pay, simulate, world
 from tests.integrations.langgraph.test_run_graph import Model, answer_next, charge, deploy, job, outcome, sequence
@@ -23,6 +23,15 @@ pytestmark = pytest.mark.slow
 def count(event):
     world.begun[event] += 1
     return world.begun[event]
+
+
+def test_the_effect_of_a_finished_node_is_not_missed(caplog):
+    async def asks():
+        return interrupt("Go on?")
+
+    deploy(sequence(lambda: aonce("mail", count, "mail"), asks))
+    assert outcome(job, answers=["yes"]).result == [1, "yes"]
+    assert "twice" not in caplog.text
 
 
 def test_subgraphs_never_swap_their_results(caplog):
