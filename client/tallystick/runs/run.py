@@ -307,9 +307,9 @@ class Run:
         """Ask a person, or return the answer if there is one."""
         self.check_running()
         with ExitStack() as stack:
-            for timer in filter(None, [each.timer for each in scope.chain]):
-                timer.stop()
-                stack.callback(timer.restart)
+            for each in scope.chain:
+                if each.clock and each.clock.stops_for_questions:  # It starts again, as it would after a suspension.
+                    stack.enter_context(each.clock.stopped(restarts=True))
             return await self.asking.ask(scope.caller(), value, response_schema, timeout_s, question_id)
 
     # Checks of the code

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from tallystick.runs.run import Run
     from tallystick.runs.step_clock import StepClock
     from tallystick.runs.stored_calls import StoredCall
-    from tallystick.runs.tool_timer import ToolTimer
 
 _DONE_ANSWERS: Final = 5
 """A task keeps the last answer of `done()` for at most this many functions."""
@@ -73,12 +72,10 @@ class Scope:
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
         clock: counts the time of an attempt that has a `timeout_s`.
-        timer: that of such a tool, if it has a time limit.
     """
 
     clock: StepClock | None = None
     blocking_agent: Callable[[], object] | None = None
-    timer: ToolTimer | None = None
 
     def __init__(self, run: Run, inside: str = "", caller: Caller | None = None, *, has_state: bool = False) -> None:
         self.run: Final = run

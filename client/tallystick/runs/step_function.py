@@ -245,11 +245,7 @@ class StepCall:
                 if timeout_s:
                     from tallystick.runs.step_clock import StepClock
 
-                    scope.clock = StepClock(timeout_s, deadline_mover(limit))
-                if timeout_s and self.step.is_tool:
-                    from tallystick.runs.tool_timer import ToolTimer
-
-                    scope.timer = ToolTimer(timeout_s, limit.reschedule)
+                    scope.clock = StepClock(timeout_s, deadline_mover(limit), stops_for_questions=self.step.is_tool)
                 with renewed_for(timeout_s), scope.entered(), self._watching_changes(), Unfreezing():
                     with EndingForks() if scope.run.workflow else nullcontext():
                         result = self.step.body(*bound.args, **bound.kwargs)
