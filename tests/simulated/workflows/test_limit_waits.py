@@ -9,6 +9,8 @@ import pytest
 
 import tallystick
 from tallystick import Conflict, Limit, Reason
+from tallystick.integrations._loops import open_loop
+from tallystick.runs.retry import RetryPolicy
 from tallystick.workflows import places
 from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
 
@@ -188,3 +190,22 @@ async def test_a_kept_step_and_a_step_without_the_limit_take_no_permit(cluster, 
         await client.agent("a").send("continue")
         await run.result(timeout_s=60)
     assert (happened, called["AskPermit"]) == (["kept", "unlimited"], 1)
+
+
+@simulated()
+async def test_a_tool_has_its_whole_time_after_a_question_and_a_wait_for_a_permit(cluster, client):
+    async def plain(agent):
+        async def tool():
+            await asyncio.sleep(8)
+            with pytest.raises(TimeoutError):
+                await agent.ask("Continue?", timeout_s=20)
+            await locked("a", 8)
+            await asyncio.sleep(8)
+
+        with open_loop("bot") as loop:
+            retry = RetryPolicy(attempts=1, timeout_s=10)
+            await asyncio.gather(locked("a", 60), loop.call("tool/ask", 1, tool, retry, is_tool=True))
+
+    with pytest.raises(TimeoutError, match="took longer than 10 s"):
+        await client.agent("a").run(plain)
+    assert happened == ["a", "a"]
