@@ -23,12 +23,15 @@ async def replayed(agent):
     return result
 
 
-def execute(body, answers=(), deploy=lambda: None):
+def execute(body, answers=(), deploy=lambda: None, retries=0):
     """Return the result of `body(agent)` from a last replay. Each answer is given once the run is suspended."""
 
     async def scenario(_cluster, client):
         async with client.worker(replayed):
             run = await client.agent("ann").start(replayed)
+            for _ in range(retries):
+                await has_status(run, "failed")
+                await run.retry()
             for answer in answers:
                 while not (questions := [each async for each in client.questions()]):
                     assert not (await run.status()).has_ended, await run.result()
@@ -116,6 +119,18 @@ class LoopChecks:
         assert execute(lambda _: self.pay_once(pay), answers=[True]) == "done: fail"
         assert keys == [keys[0]] * 2
         assert set(world.begun.values()) == {1}
+
+    def test_the_time_limit_of_a_tool_counts_its_work_but_not_its_question(self):
+        events = []
+
+        async def pay(amount: int) -> None:
+            events.append(await tallystick.current_run().agent.ask(f"Pay {amount}?"))
+            await asyncio.sleep(10)
+            events.append("too late")
+
+        with pytest.raises(Exception, match=r"took longer than 0\.5 s"):
+            execute(lambda _: self.pay_once(pay, tool_calls={"timeout_s": 0.5}), answers=[True])
+        assert events == [True]
 
     def test_parallel_tools_that_ask_the_same_get_their_own_answers(self):
         unwound = []

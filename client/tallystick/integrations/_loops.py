@@ -31,6 +31,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.limit import Limit
 from tallystick.errors import Invalid
+from tallystick.integrations._loop_ends import LoopEnd
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.http_errors import is_rejection
 from tallystick.runs.identity import call_digest, call_name
@@ -127,7 +128,10 @@ class Loop:
     scope: Scope | None = None
     check_order: Callable[[object], None] = lambda _details: None
     """Takes what the loop was given beside its prompt. It raises `Invalid` if both were stored for another loop."""
-    _replies: Counter[str] = field(default_factory=Counter)
+    end: LoopEnd | None = None
+    _replies: list[str] = field(default_factory=list)
+    _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
+    """By their names, the label and the result of the last model call and of each call since."""
 
     async def call(
         self,
@@ -146,8 +150,7 @@ class Loop:
             is_tool: `body` calls a tool, which may have effects and may suspend the run.
         """
         outer = _scope()
-        if label == f"model/{self.name}":
-            self._replies[call_digest(label, outer.inside, {"loop": self.id, "place": place})] += 1
+        end = self.end if self.end and outer is self.scope else LoopEnd(outer)
 
         async def attempt() -> Any:
             _scope().may_suspend = (may_suspend or is_tool) and outer.may_suspend
@@ -156,7 +159,21 @@ class Loop:
             return await body()
 
         step = replace(_STEP, label=label, name=label, retry=retry, is_tool=is_tool)
-        return await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
+        async with end.calling(label, call_digest(label, outer.inside, {"loop": self.id, "place": place})) as name:
+            if label == f"model/{self.name}":
+                self._replies.append(name)
+                self._last_calls.clear()
+            self._last_calls[name] = label, None
+            result = await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
+            self._last_calls[name] = label, result
+            return result
+
+    async def reject(self, error: Exception, has_failed: Callable[[Any], bool] = lambda _result: False) -> None:
+        """Let a retry repeat the tool calls of the last reply that have failed, or that reply if it has led to none."""
+        calls = self._last_calls
+        tools = [name for name, (label, _) in calls.items() if label.startswith("tool/")]
+        if self.end and any(result for _, result in calls.values()):
+            await self.end.reject(error, [name for name in tools if has_failed(calls[name][1])] if tools else [*calls])
 
     def has_begun(self, label: str, place: JSON) -> bool:
         """Return whether an earlier execution has stored this call, with or without its result."""
@@ -178,8 +195,7 @@ class Loop:
 
         async def withdraw() -> None:
             if execution := execution_of(scope := _scope()):
-                for digest, count in list(self._replies.items())[-1 if only_last else 0 :]:
-                    name = call_name(scope.run.name, f"model/{self.name}", digest, count)
+                for name in self._replies[-1 if only_last else 0 :]:
                     execution.control.output.begin_attempt(Scope(scope.run, name), 1)
 
         if self._replies and FRAMEWORK_LOOPS.get()[:1] == (self,):
@@ -263,12 +279,19 @@ def open_loop(
         if series.is_in_other_task(scope, task):
             raise refusal("in several tasks")
     check_order("prompt")
-    loop, around = Loop(name, [name, key, count], scope, partial(check_order, "details")), FRAMEWORK_LOOPS.get()
+    around, own_end = cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get()), LoopEnd(scope)
+    end = next((each.end for each in around if each.scope is scope), own_end)  # A guardrail's loop ends with its agent.
+    loop = Loop(name, [name, key, count], scope, partial(check_order, "details"), end)
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))
     FRAMEWORK_LOOPS.set((*around, loop))
     try:
         yield loop
+    except (Exception, asyncio.CancelledError) as error:
+        own_end.close(error)
+        raise
+    else:
+        own_end.close(None)
     finally:
         _open_loops.remove((scope, digest))
         FRAMEWORK_LOOPS.set(around)  # A token would be refused if the garbage collector closes the coroutine.

@@ -34,13 +34,17 @@ def test_the_effect_of_a_finished_node_is_not_missed(caplog):
     assert "twice" not in caplog.text
 
 
+async def in_turn(function, varies):
+    """Call a function with 0 and with 1. If the order varies, it is reversed each time."""
+    return [await function(at) for at in ((1, 0) if varies and count("pass") % 2 else (0, 1))]
+
+
 def test_subgraphs_never_swap_their_results(caplog):
     async def one(at):
-        await asyncio.sleep((at + varies * count(at)) % 2)
         return (await sequence(lambda: charge(9)).ainvoke({"log": [at]}))["log"][0]
 
     async def both():
-        return [*await asyncio.gather(one(0), one(1)), interrupt("Go on?")]
+        return [*await in_turn(one, varies), interrupt("Go on?")]
 
     deploy(sequence(both))
     varies = False
@@ -239,7 +243,6 @@ def test_tasks_never_swap_their_results_or_pay_again(kind):
         return at
 
     async def one(at):
-        await asyncio.sleep((at + varies * count(at)) % 2)
         if kind == "one function":
             assert await task(work)(at) == at
         elif kind == "objects":
@@ -256,7 +259,7 @@ def test_tasks_never_swap_their_results_or_pay_again(kind):
         await work(1)
 
     async def both():
-        await asyncio.gather(one(0), one(1))
+        await in_turn(one, varies)
         return interrupt("Go on?")
 
     inner = sequence(both)

@@ -17,7 +17,8 @@ from tallystick.integrations.openai_agents import TallystickSessions, run_agent,
 from tallystick.runs.pitfalls import warn_once
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import Message, world
-from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute
+from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute, replayed
+from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
 
@@ -408,3 +409,64 @@ def test_an_approval_shows_a_very_large_integer_exactly():
     agent = bot().clone(model=calling("refund", {"amount": 2**70 + 1}))
     execute(lambda _: answer(agent), [False])
     assert str(2**70 + 1) in str(PROGRAM["question"])
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("trips_again", [True, False])
+def test_a_model_call_that_a_guardrail_has_cancelled_is_made_again_only_if_that_passes(trips_again):
+    verdicts = iter([True, trips_again])
+
+    @agents.input_guardrail
+    async def check(*_):
+        await asyncio.sleep(0.5)
+        return agents.GuardrailFunctionOutput(None, next(verdicts))
+
+    async def body(_):
+        try:
+            return await answer(bot().clone(input_guardrails=[check]))
+        except agents.InputGuardrailTripwireTriggered:
+            return "blocked"
+
+    assert (execute(body), world.begun["go", 0]) == (("blocked", 1) if trips_again else ("done: go", 2))
+
+
+def test_a_retry_asks_the_model_again_after_it_has_called_an_unknown_tool():
+    confused = Agent(name="bot", model=calling("unknown"))
+    assert execute(lambda _: answer(confused), retries=1) == "ok"
+
+
+@pytest.mark.long
+def test_a_retry_keeps_a_reply_that_only_a_bad_deploy_has_rejected():
+    versions = iter([bot(asks=False), bot().clone(tools=[]), bot(asks=False)])
+    assert execute(lambda _: answer(next(versions), "buy"), retries=1) == "done: buy"
+    assert set(world.begun.values()) == {1}
+
+
+@pytest.mark.long
+def test_a_run_gets_its_cancel_at_the_same_place_after_a_guardrail_has_cancelled_a_call(caplog):
+    cleanups = []
+
+    @agents.input_guardrail
+    async def block(*_):
+        await asyncio.sleep(0.5)
+        return agents.GuardrailFunctionOutput(None, tripwire_triggered=True)
+
+    async def body(agent):
+        with pytest.raises(agents.InputGuardrailTripwireTriggered):
+            await answer(bot().clone(input_guardrails=[block]))
+        await agent.update({"blocked": True})
+        try:
+            await PROGRAM["run"].cancel()
+            await agent.sleep(100)
+        except asyncio.CancelledError:
+            await agent.sleep(10)
+            cleanups.append("done")
+            raise
+
+    async def cancelled(_cluster, client):
+        PROGRAM.update(body=body, run=await client.agent("ann").start(replayed))
+        async with client.worker(replayed):
+            await has_status(PROGRAM["run"], "cancelled")
+
+    scenario.simulate(cancelled)
+    assert (cleanups, world.begun["go", 0], caplog.text) == (["done"], 1, "")

@@ -1,7 +1,8 @@
 """`TallystickDurability` on a simulated cluster."""
 
+import asyncio
 import json
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 from pydantic import BaseModel, Field
@@ -15,6 +16,7 @@ from pydantic_ai import (
     TextPart,
     Tool,
     ToolCallPart,
+    UnexpectedModelBehavior,
 )
 from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.conversation_store import ConversationConflict
@@ -339,3 +341,122 @@ def test_runs_with_equal_prompts_for_two_customers_do_not_swap():
 
     with pytest.raises(tallystick.Invalid, match="in another order"):
         execute(body)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize(("is_streamed", "output_type"), [(False, int), (False, str), (True, str)])
+def test_a_replay_has_the_same_messages(is_streamed, output_type):
+    seen, in_hooks = [], set()
+
+    class Watch(AbstractCapability):
+        async def process_history(self, _ctx, messages):
+            in_hooks.add(repr(messages))
+            return messages
+
+    async def body(agent):
+        options = {"tools": [Tool(scenario.refund, requires_approval=True)], "system_prompt": "Be brief."}
+        clerk = Agent("test", name="clerk", capabilities=[Watch(), TallystickDurability()], **options)
+
+        async def save(result):
+            seen.append((result.run_id, result.all_messages_json()))
+            await agent.update({"messages": json.loads(result.all_messages_json())})
+
+        if is_streamed:
+            async with clerk.run_stream("go", output_type=output_type) as result:
+                await result.get_output()
+                await save(result)
+        else:
+            await save(await clerk.run("go", output_type=output_type))
+
+    execute(body, [False])
+    assert seen == [seen[0]] * 2
+    assert len(in_hooks) == 2
+
+
+@pytest.mark.long
+def test_conversations_with_keys_keep_their_messages_in_another_order():
+    orders, seen = iter(["abab", "bbaa"]), []
+
+    async def body(_):
+        seen.append(histories := {})
+        for at, name in enumerate(order := next(orders)):
+            key = {"tallystick_key": f"{name}{order[:at].count(name)}"}
+            histories[name] = (await bot().run(name, message_history=histories.get(name), metadata=key)).all_messages()
+
+    execute(body)
+    assert seen[0] == seen[1]
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("is_caught", [True, False])
+def test_a_tool_that_was_cancelled_for_its_sibling_runs_again_only_in_a_retry(is_caught, caplog):
+    began = asyncio.Event()
+
+    async def slow() -> None:
+        world.begun["slow"] += 1
+        began.set()
+        await asyncio.sleep(10)
+
+    async def broken() -> None:
+        await began.wait()
+        world.begun["broken"] += 1
+        if world.begun["broken"] == 1:
+            raise ConnectionError
+
+    async def body(_):
+        with suppress(*[ConnectionError] * is_caught):
+            async with asyncio.timeout(30):
+                await answer(caller_of(slow, broken))
+
+    execute(body, retries=not is_caught)
+    assert world.begun["slow"] == (1 if is_caught else 2)
+    assert "was cancelled" not in caplog.text
+
+
+@pytest.mark.long
+def test_a_call_that_the_time_limit_of_its_agent_has_cancelled_is_not_made_again():
+    async def slow() -> None:
+        world.begun["slow"] += 1
+        await asyncio.sleep(1000)
+
+    async def body(_):
+        with pytest.raises(Exception, match=r"(?i)deadline|time"):
+            await caller_of(slow).run("go", timeout=100)
+
+    execute(body)
+    assert world.begun["slow"] == 1
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_only_a_retry_gets_past_a_tool_that_has_used_up_its_retries(is_caught):
+    async def look() -> str:
+        world.begun["look"] += 1
+        if world.begun["look"] <= 2:
+            raise ModelRetry("The database is down.")
+        return "found"
+
+    async def pay() -> str:
+        return await scenario.pay(9)
+
+    async def body(_):
+        with suppress(*[UnexpectedModelBehavior] * is_caught):
+            return await answer(caller_of(Tool(pay, sequential=True), Tool(look, max_retries=0)))
+
+    result = execute(body, retries=0 if is_caught else 2)
+    assert result == (None if is_caught else '{"pay":"booked 9","look":"found"}')
+    assert list(world.begun.values()) == [1, 1 if is_caught else 3]
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("bad", [ToolCallPart("pay", {"amount": "x"}), ToolCallPart("unknown", {})])
+def test_a_retry_asks_the_model_again_for_a_reply_that_was_rejected(bad):
+    good = ToolCallPart("pay", {"amount": 9}, "good")
+    replies = iter([[good, bad], [good], [TextPart("paid")]])
+
+    async def reply(_messages, _info):
+        return ModelResponse(next(replies))
+
+    options = {"tools": [scenario.pay], "retries": 0, "capabilities": [TallystickDurability()]}
+    assert execute(lambda _: answer(Agent(FunctionModel(reply), name="bot", **options)), retries=1) == "paid"
+    assert list(world.bank.values()) == [9]

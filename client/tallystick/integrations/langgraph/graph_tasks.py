@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager, nullcontext
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
@@ -52,6 +53,12 @@ _TASK_IDS: Final = re.compile(r":[^|]*")
 _LAST_INPUT: Final[ContextVar[object]] = ContextVar("tallystick_graph_input", default=None)
 _RUNNING: Final[ContextVar[GraphTasks | None]] = ContextVar("tallystick_graph_tasks", default=None)
 register_configure_hook(_RUNNING, inheritable=True)  # This reaches the calls that have their own callbacks.
+_FAILING: Final[ContextVar[_FailingStarts | None]] = ContextVar("tallystick_graph_failing", default=None)
+register_configure_hook(_FAILING, inheritable=True)
+
+
+class LateModelError(Exception):
+    """Model calls have timed out, and get their `TimeoutError` at once when the graph is invoked again."""
 
 
 @dataclass(eq=False)
@@ -62,6 +69,7 @@ class Part:
         ns, task: LangGraph's name for its task, and the name of that task's scope.
         outer: the scope that has called it.
         request: a digest of the call with its arguments, by which its retry is known.
+        place: names the caller and the model of a call, and counts such calls in this invocation.
         inner: the calls that it has begun.
         runner: the asyncio task that executes it, unless it is on a thread or has failed.
         asked_for: the ids of the tool calls that its own model calls have returned.
@@ -77,6 +85,7 @@ class Part:
     retry: RetryPolicy
     model: str = ""
     request: str = ""
+    place: tuple[str, int] = ("", 0)
     is_in_step: bool = False
     is_silent: bool = False
     has_tokens: bool = False
@@ -93,6 +102,10 @@ class Part:
     timer: asyncio.TimerHandle | None = None
     inner: list[UUID] = field(default_factory=list)
 
+    def timeout_error(self) -> TimeoutError:
+        """Return the error for a call that has exceeded its time limit."""
+        return TimeoutError(f"{self.label} took longer than {self.retry.timeout_s} s; its effect may have happened")
+
 
 class GraphTasks(BaseCallbackHandler):
     """The parts of one invocation of a graph. Any thread may call the callbacks.
@@ -101,19 +114,19 @@ class GraphTasks(BaseCallbackHandler):
         failed: by the id of each error, the error and the innermost part that it has ended.
         interrupted_steps: the ids of the interrupts that were raised inside a step.
         finished_with_tools: the ids of the finished tasks that have called a tool.
-        unstored_starts: the `@task` calls that have to wait until their places are stored.
+        held_starts: what tasks have to await before they start.
         mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
     """
 
     run_inline = raise_error = True
 
-    def __init__(self, scope: Scope, turn: str, options: LoopOptions) -> None:
+    def __init__(self, scope: Scope, turn: str, options: LoopOptions, timed_out: set[tuple[str, int]]) -> None:
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
         self.interrupted_steps: Final[set[str]] = set()
         self.finished_with_tools: Final[set[str]] = set()
         self.mixes_answers = self.has_called_model = False
         self._new_failures: set[str] = set()
-        self.unstored_starts: Final[set[UUID]] = set()
+        self.held_starts: Final[dict[UUID, Callable[[], Awaitable[None]]]] = {}
         self._order = StartOrder(scope.run.replay.notes)
         self._arguments: dict[str, list[Start]] = {}
         """By the `ns` of a task, the arguments of its `@task` calls."""
@@ -127,12 +140,17 @@ class GraphTasks(BaseCallbackHandler):
         self._callers: dict[str, Scope] = {}
         self._lock = threading.Lock()
         self._permits = GraphPermits(scope.run) if options.model.limit or options.tool.limit else None
-        self._limit, self._late = asyncio.timeout(None), self._root
+        self._limit, self._timed_out, self._starts = asyncio.timeout(None), timed_out, Counter[str]()
+        self._failing = _FailingStarts()
+        self._late: list[Part] = []
+        self._beside_late: set[Part] = set()
+        self._last_step: int | None = None
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Let the block invoke the graph. It ends with `TimeoutError` if a call exceeds its `timeout_s`."""
+        """Let the block invoke the graph. A call that is late ends it with `TimeoutError` or `LateModelError`."""
         _RUNNING.set(self)
+        _FAILING.set(self._failing if self._timed_out else None)
         try:
             with CURRENT.narrowed_by(self._scope_of_code), self._permits.running() if self._permits else nullcontext():
                 async with self._limit:
@@ -140,14 +158,17 @@ class GraphTasks(BaseCallbackHandler):
         except TimeoutError:
             if not self._limit.expired():
                 raise
-            late = self._late
-            error = TimeoutError(
-                f"{late.label} took longer than {late.retry.timeout_s} s; its effect may have happened"
-            )
-            self.failed[id(error)] = (error, late)
-            raise error from None
+            # A callback can raise an error only at the start of a call, so a fallback needs another invocation.
+            for late in self._late:
+                if self._parts.get(late.ns, late).has_tools:  # That would repeat them.
+                    error = late.timeout_error()
+                    self.failed[id(error)] = (error, late)
+                    raise error from None
+            self._timed_out.update(each.place for each in self._late)
+            raise LateModelError from None
         finally:
             _RUNNING.set(None)
+            _FAILING.set(None)
             for run_id in list(self._open):
                 self._end(run_id, asyncio.CancelledError())
 
@@ -188,7 +209,7 @@ class GraphTasks(BaseCallbackHandler):
         start = Start(digest_of(["function", task.ns]), str(number), digest_of([label, other.digest]))
         self._check_order(task, start)
         if self._note_starts(start, other):
-            self.unstored_starts.add(run_id)
+            self.held_starts[run_id] = self._store_starts
 
     def _check_order(self, task: Part, start: Start) -> None:
         if self._order.has_moved(start):
@@ -206,14 +227,10 @@ class GraphTasks(BaseCallbackHandler):
             self._on_loop(lambda: self._order.note(new))
         return bool(new)
 
-    async def store_start(self, run_id: UUID) -> None:
+    async def _store_starts(self) -> None:
         """Store the place of a `@task` before it can have an effect, since its key follows from that place."""
-        if run_id in self.unstored_starts:
-            self.unstored_starts.remove(run_id)
-            with outside_runs(), self._execution.suspension.reaching_store():
-                await asyncio.wrap_future(
-                    asyncio.run_coroutine_threadsafe(self._run.replay.notes.write(), self._run.loop)
-                )
+        with outside_runs(), self._execution.suspension.reaching_store():
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._run.replay.notes.write(), self._run.loop))
 
     def on_chain_start(self, *args: Any, run_id: UUID, **event: Any) -> None:
         _serialized, inputs = args
@@ -230,7 +247,12 @@ class GraphTasks(BaseCallbackHandler):
             part, path = self._task(outer, metadata), metadata["langgraph_path"]
             if is_function := path[-1] is True:
                 self._check_function(run_id, self._parts[parent.ns], part.label, path[2])
-            self._begin(run_id, parent, part, None)
+            self._begin(run_id, parent, part)
+            if parent is self._root and metadata["langgraph_step"] != self._last_step:
+                if self._execution.suspension.is_handed_back and outer.may_suspend:
+                    self.held_starts[run_id] = partial(self._execution.suspension.before_making, outer.chain[0])
+                else:
+                    self._last_step = metadata["langgraph_step"]
             if is_function:
                 self._begin_function(run_id, part)
 
@@ -259,7 +281,6 @@ class GraphTasks(BaseCallbackHandler):
     def on_llm_start(self, *_: Any, run_id: UUID, **event: Any) -> None:
         self.has_called_model = True
         part = self._begin_call(run_id, event, "model", None, self._options.model)
-        part.model = (event.get("metadata") or {}).get("ls_model_name") or ""
         part.is_silent |= TAG_NOSTREAM in (event.get("tags") or ())
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
@@ -349,9 +370,17 @@ class GraphTasks(BaseCallbackHandler):
             name = failed.pop() if failed else call_name(self._run.name, label, digest, outer.counts.next(digest))
         part = Part(label, parent.ns, parent.task, self._scope(outer, name), outer, retry)
         part.request, part.is_in_step = request, parent.is_in_step or outer is not parent.scope
-        self._begin(run_id, parent, part, None if retry.limit else retry.timeout_s)
-        if self._permits and retry.limit:
-            self._permits.begin(run_id, retry.limit, part.scope, partial(self._start_timer, part, retry.timeout_s))
+        part.model = (event.get("metadata") or {}).get("ls_model_name") or ""
+        self._starts[series := f"{outer.inside} {label} {part.model}"] += 1
+        part.place = series, self._starts[series]
+        self._begin(run_id, parent, part)
+        if part.place in self._timed_out:
+            self._end(run_id, error := part.timeout_error())
+            if running_loop() is not self._run.loop:  # LangChain would ignore a coroutine's error here.
+                raise error
+            self._failing.errors[run_id] = error
+        elif self._permits and retry.limit:
+            self._permits.begin(run_id, retry.limit, part.scope, partial(self._start_timer, part))
         return part
 
     def _scope(self, outer: Scope, name: str) -> Scope:
@@ -362,11 +391,12 @@ class GraphTasks(BaseCallbackHandler):
         scope.record_call(_tasks_in(scope))
         return scope
 
-    def _start_timer(self, part: Part, timeout_s: float | None) -> None:
+    def _start_timer(self, part: Part) -> None:
         def expire() -> None:
-            if not self._limit.expired():
-                self._late = part
-                self._limit.reschedule(0)
+            if not self._late and part.label == "model":
+                self._beside_late = {each for each in [*self._open.values()] if each.timer and each.label == "model"}
+            self._late.append(part)
+            self._stop_timer(part)
 
         def set_left(left_s: float | None) -> None:
             if part.timer is not None:
@@ -374,14 +404,25 @@ class GraphTasks(BaseCallbackHandler):
             if left_s is not None and part.scope.clock:
                 part.timer = self._run.loop.call_later(left_s, expire)
 
-        if timeout_s:
-            part.scope.clock = StepClock(timeout_s, set_left)
+        if part.request and (timeout_s := part.retry.timeout_s):
+            part.scope.clock = StepClock(timeout_s, set_left, stops_for_questions=True)
             set_left(timeout_s)
 
-    def _begin(self, run_id: UUID, parent: Part, part: Part, timeout_s: float | None) -> None:
+    def _stop_timer(self, part: Part) -> None:
+        """End the invocation once the model calls beside a late one have ended or are late too."""
+        if part.timer is not None:
+            part.timer.cancel()
+            part.scope.clock = None
+            self._beside_late.discard(part)
+            if self._late and not (self._beside_late or self._limit.expired()):
+                with suppress(RuntimeError):  # The invocation has ended.
+                    self._limit.reschedule(0)
+
+    def _begin(self, run_id: UUID, parent: Part, part: Part) -> None:
         def begin() -> None:
             self._execution.suspension.count_call(part.outer, 1)
-            self._start_timer(part, timeout_s)
+            if not part.retry.limit:
+                self._start_timer(part)
 
         if self._execution.suspension.over.done():  # LangGraph would pass a suspension to a node's error handler.
             raise Suspended
@@ -413,9 +454,9 @@ class GraphTasks(BaseCallbackHandler):
             suspension.count_call(part.outer, -1)
             if self._permits:
                 self._permits.end(run_id)
-            if part.timer is not None:
-                part.timer.cancel()
-                scope.clock = None
+            if part in self._late and not isinstance(error, asyncio.CancelledError) and self._limit.when() is None:
+                self._late.remove(part)
+            self._stop_timer(part)
             if error is not None and not suspension.over.done():
                 for failure in scope.failures.that_ended(error):  # The part's next attempt makes these calls again.
                     if has_failed or isinstance(failure.error, GraphBubbleUp):  # An `except` block may interrupt.
@@ -476,8 +517,8 @@ class Settling(BaseCallbackHandler):
         await self._tasks.settle(run_id, error)
 
 
-class StoringStarts(BaseCallbackHandler):
-    """Holds back a `@task` until its place is stored."""
+class HoldingStarts(BaseCallbackHandler):
+    """Holds back a `@task` until its place is stored, and the graph's next tasks if the worker is stopping."""
 
     run_inline = raise_error = ignore_llm = ignore_chat_model = True
 
@@ -486,10 +527,30 @@ class StoringStarts(BaseCallbackHandler):
 
     @property
     def ignore_chain(self) -> bool:
-        return not self._tasks.unstored_starts  # Blocking code would make an event loop for each call.
+        return not self._tasks.held_starts  # Blocking code would make an event loop for each call.
 
     async def on_chain_start(self, *_: Any, run_id: UUID, **_event: Any) -> None:
-        await self._tasks.store_start(run_id)
+        if wait := self._tasks.held_starts.pop(run_id, None):
+            await wait()
+
+
+class _FailingStarts(BaseCallbackHandler):
+    """Raises the errors of late model calls. After an inline handler's error, LangChain leaves coroutines unawaited."""
+
+    raise_error = ignore_chain = ignore_agent = ignore_retriever = True
+
+    def __init__(self) -> None:
+        self.errors: Final[dict[UUID, Exception]] = {}
+
+    @property
+    def ignore_llm(self) -> bool:
+        return not self.errors
+
+    async def on_llm_start(self, *_: Any, run_id: UUID, **_event: Any) -> None:
+        if error := self.errors.pop(run_id, None):
+            raise error
+
+    on_chat_model_start = on_llm_start
 
 
 def check_task_call(*args: object, **kwargs: object) -> str:

@@ -33,8 +33,9 @@ from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_tasks import (
     GraphTasks,
+    HoldingStarts,
+    LateModelError,
     Settling,
-    StoringStarts,
     check_subgraph,
     check_task_call,
 )
@@ -45,7 +46,10 @@ from tallystick.runs.identity import once_name
 from tallystick.runs.log import returning
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.previews import error_line
+from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
+from tallystick.workflows.delays import STORED_PAUSE_S
 from tallystick.workflows.execution import Execution, execution_of
 
 _TURN: Final = "tallystick_turn"
@@ -220,12 +224,18 @@ class _Turn:
         `interrupt` doesn't show its value once it has an answer. So whenever a task starts again, it has to raise each
         of its interrupts once more, and gets the answer only if it still asks the same.
         """
-        scope, failures = cast("Scope", CURRENT.get()), Counter[str]()
+        scope, timed_out = cast("Scope", CURRENT.get()), set[tuple[str, int]]()
+        pause = Call(self._scope.caller(), "", "", scope.inside, key=digest_of([scope.id, self._execution.retries]))
+        note = scope.run.replay.notes.get(BEGUN, pause.key)
+        failures = Counter[str](note.value["failures"] if note else {})
+        with outside_runs():
+            await self._execution.control.resume_attempts(pause)
         if answers:
             await scope.run.replay.log.store_begin(scope.inside)
         unused: dict[str, object] = {}
         due: list[str] = []
         limit, first = {**(self._graph.config or {}), **self._config}.get("recursion_limit"), self._checkpoints
+        first -= note.value["checkpoints"] if note else 0
         while True:
             # LangGraph counts anew in each attempt. The input takes two checkpoints.
             if isinstance(limit, int) and self._checkpoints - first >= limit + 2:
@@ -237,12 +247,14 @@ class _Turn:
                 unused = dict(itertools.chain.from_iterable(answers.values()))
             resume: object = Command(resume={key.partition(":")[0]: unused.pop(key) for key in due}) if due else None
             value = resume if await self._has_begun() else await self._with_tool_results(given)
-            tasks = GraphTasks(scope, self._name, self._options)
+            tasks = GraphTasks(scope, self._name, self._options, timed_out)
             try:
                 asked = await self._invoke(value, tasks)
             except Exception as error:
-                if not await self._pause(error, tasks, failures):
-                    raise
+                if not isinstance(error, LateModelError):
+                    if not await self._pause(pause, error, tasks, failures, self._checkpoints - first):
+                        raise
+                    timed_out.clear()
                 due = []
                 continue
             if not (due := [each["key"] for each in asked if each["key"] in unused]):
@@ -257,7 +269,7 @@ class _Turn:
         self._raised, self._origins = {}, {}
         own: RunnableConfig = {"metadata": {_TURN: self._name, _OWNER: self._owner}}
         config = merge_configs(
-            self._config, self._at(), own, {"callbacks": [Settling(tasks), tasks, StoringStarts(tasks)]}
+            self._config, self._at(), own, {"callbacks": [Settling(tasks), tasks, HoldingStarts(tasks)]}
         )
         async with tasks.running():  # The mode "messages" makes models stream, and `tasks` emits their tokens.
             stream = self._graph.astream(
@@ -291,16 +303,23 @@ class _Turn:
             )
         return asked
 
-    async def _pause(self, error: Exception, tasks: GraphTasks, failures: Counter[str]) -> bool:
+    async def _pause(self, call: Call, error: Exception, tasks: GraphTasks, failures: Counter[str], done: int) -> bool:
         """Wait for the next attempt at the part that has raised an error, or return False if it gets none."""
         if id(error) not in tasks.failed:
             return False
         _, part = tasks.failed[id(error)]
         failures[part.task] += 1
-        pause_s = self._scope.run.replay.plan_retry(part.label, part.retry, error, failures[part.task])
-        if pause_s is not None:
-            await asyncio.sleep(pause_s)
-        return pause_s is not None
+        replay, call.label = self._scope.run.replay, part.label
+        if (pause_s := replay.plan_retry(part.label, part.retry, error, failures[part.task])) is None:
+            return False
+        with outside_runs():
+            note = replay.notes.get(BEGUN, call.key)
+            if (note or pause_s > STORED_PAUSE_S) and not self._scope.inside:  # The run may give up its worker.
+                names = replay.notes.drop([note] if note else [])
+                replay.notes.add(BEGUN, call.key, {"failures": dict(failures), "checkpoints": done, "names": names})
+                await replay.log.store_begin(call.name)
+            await self._execution.control.pause(call, failures[part.task], error_line(error, replay.guard), pause_s)
+        return True
 
     async def _before_write(self, place: Place, task: str, raised: Sequence[Interrupt], answers: int) -> bool:
         """Store a task's output before its result. Return False if the run has left this worker."""

@@ -114,6 +114,10 @@ async def _run(
         except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered):
             await copies.loop.withdraw_text(only_last=False)
             raise
+        except agents.ModelBehaviorError as error:
+            await copies.loop.withdraw_text(only_last=True)
+            await copies.loop.reject(error)
+            raise
         await copies.release_text()
         if session is not None:
             await session.store()

@@ -8,7 +8,9 @@ from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
+from weakref import WeakSet
 
 from pydantic import TypeAdapter
 from pydantic_ai import AgentRunResult, ApprovalRequired, DeferredToolRequests, DeferredToolResults, RunContext
@@ -35,6 +37,7 @@ from pydantic_ai.usage import RunUsage
 from tallystick._model.json import JSON
 from tallystick.integrations import _loops
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
+from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.runs.current import CURRENT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final
@@ -44,6 +47,7 @@ from tallystick.workflows.values import Suspended
 _KEY: Final = "tallystick_key"
 _SPENT: Final = "tallystick_usage"
 _USAGE: Final = TypeAdapter(RunUsage)
+_REORDERED: Final[WeakSet[object]] = WeakSet()
 _adapter: Final[Any] = cache(TypeAdapter)
 
 
@@ -120,10 +124,18 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     def get_durable_operation_backend(self) -> durable.DurableOperationBackend[Any]:
         return _Backend(self.name, self._loop_options)
 
-    def get_default_conversation_id(self, run_id: str) -> str | None:  # noqa: ARG002 - it differs in a replay
+    def get_default_run_id(self) -> str | None:
+        """Pydantic AI refuses an id that its history has, as it could in a step's retry or after a change of order."""
+        scope = CURRENT.get()
+        return self._counted_id("run") if scope and scope.may_suspend and scope not in _REORDERED else None
+
+    def get_default_conversation_id(self, run_id: str) -> str | None:  # noqa: ARG002 - it can differ in a replay
+        return self._counted_id("conversation")
+
+    def _counted_id(self, kind: str) -> str | None:
         if (scope := CURRENT.get()) is None or not scope.run.workflow:
             return None
-        name = f"{scope.run.name} {scope.inside} {self.name}"
+        name = f"{kind} {scope.run.name} {scope.inside} {self.name}"
         return durable.conversation_id_from_run_id(f"{name} {scope.counts.next(name)}")
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
@@ -145,12 +157,25 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         with open_loop(self.name, key, f'metadata={{"{_KEY}": ...}}', task=_CALLER.get(), prompt=ctx.prompt) as loop:
             _RUNNING.set(_AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
             try:
-                return await super().wrap_run(ctx, handler=handler)
-            except UnexpectedModelBehavior:
+                result = await super().wrap_run(ctx, handler=handler)
+            except UnexpectedModelBehavior as error:
                 await loop.withdraw_text(only_last=True)
+                await loop.reject(
+                    error, lambda stored: stored and stored["kind"] in ("model_retry", "validation_error")
+                )
                 raise
             finally:
                 _RUNNING.set(around)
+            fields = "timestamp", "record_id", "run_id", "conversation_id"  # The ids can't change while the agent runs.
+            if "run_id" in restore_stamps(loop, 0, result.new_messages(), *fields):
+                _REORDERED.add(loop.scope)
+            return result
+
+    async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> ModelResponse:
+        if (loop := _loop_of(self.name, ctx)).scope:  # Hooks and tools may pass the messages to steps.
+            requests = takewhile(lambda each: each.kind == "request", reversed(ctx.messages))
+            restore_stamps(loop, ctx.run_step, requests, "timestamp")
+        return await super().wrap_model_request(ctx, request_context=request_context, handler=handler)
 
     async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:
         calls = len(scope.asked) if (scope := CURRENT.get()) else 0

@@ -1,0 +1,89 @@
+"""What a replay must know of the end of a loop: the calls that it cut off, and the results that it rejected."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.contestants import contestants_in
+from tallystick.runs.identity import call_name
+from tallystick.runs.notes import BEGUN, Note
+from tallystick.runs.scope import Scope, outside_runs
+from tallystick.workflows.execution import execution_of
+
+_LATE_CANCEL_S: Final = 60.0
+"""A cancel may come this much later in a replay. After that the call is made, since the code may have changed."""
+
+
+class LoopEnd:
+    """Follows the calls of the loops in a scope, from the start of the outermost one to its end."""
+
+    def __init__(self, scope: Scope) -> None:
+        self._scope, self._began_s = scope, scope.run.loop.time()
+        self._notes, self._execution = scope.run.replay.notes, execution_of(scope)
+        self._unfinished: dict[str, str] = {}
+
+    @asynccontextmanager
+    async def calling(self, label: str, digest: str) -> AsyncIterator[str]:
+        """Give the block the name of its call. A call that was cancelled before only waits for that cancel."""
+        scope = self._scope
+        while True:
+            name = call_name(scope.run.name, label, digest, scope.counts.lowest_free(digest))
+            if not self._note("rejected", name) or self._note("stands", name):
+                break
+            scope.counts.next(digest)
+            scope.record_call(name)
+        self._unfinished[name] = label
+        try:
+            if note := self._note("cancelled", name):
+                scope.record_call(name)
+                if note.value["retries"] in (None, self._execution and self._execution.retries):
+                    await asyncio.sleep(note.value["after_s"] + _LATE_CANCEL_S)
+                self._notes.withdraw([note])
+            yield name
+        except asyncio.CancelledError:
+            scope.cancelled = ""  # `close` decides whether this needs a warning.
+            raise
+        except Exception:
+            self._unfinished.pop(name, None)
+            raise
+        self._unfinished.pop(name, None)
+
+    async def reject(self, error: Exception, names: list[str]) -> None:
+        """Let these results stand only while the code handles the error. A retry makes their calls again."""
+        if names and not self._note("stands", names[0]):
+            with outside_runs():
+                if await self._scope.run.replay.stored.unasked_after(self._scope, names[0]):
+                    return  # Earlier code has accepted them, and its later results wouldn't fit new ones.
+        self._forget_with(error, [self._add("stands", name) for name in names])
+        for name in names:
+            self._add("rejected", name)
+
+    def close(self, error: BaseException | None) -> None:
+        """Remember the unfinished calls, unless the whole execution is being stopped."""
+        scope, execution, retries = self._scope, self._execution, None
+        if not self._unfinished or (execution and execution.suspension.over.done()):
+            return
+        if not isinstance(error, Exception | None):  # Its caller gets another error, so any retry forgets these calls.
+            if scope.run.replay.has_races and any(each.is_stopped for each in contestants_in(scope)):
+                return
+            scope.cancelled = next(iter(self._unfinished.values()))
+            if not execution or scope.inside or execution.cancellation.is_delivered:
+                return
+            retries = execution.retries
+        after_s = scope.run.loop.time() - self._began_s
+        notes = [self._add("cancelled", name, after_s=after_s, retries=retries) for name in self._unfinished]
+        self._forget_with(error, notes)
+
+    def _forget_with(self, error: BaseException | None, notes: list[Note]) -> None:
+        if notes and isinstance(error, Exception):
+            self._scope.failures.add(error, notes, is_waiting=False)
+
+    def _note(self, topic: str, name: str) -> Note | None:
+        return self._notes.get(BEGUN, digest_of([topic, name]))
+
+    def _add(self, topic: str, name: str, **value: object) -> Note:
+        return self._note(topic, name) or self._notes.add(BEGUN, digest_of([topic, name]), value)
