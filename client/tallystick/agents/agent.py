@@ -1482,7 +1482,7 @@ class Agent:
 
         A workflow that waits here for its children is woken once, and not for each of them. The first error is raised
         as soon as it happens, and the other runs continue. In a run that is no workflow, and for runs of another
-        namespace, the runs are awaited one after the other. While the workflow is suspended here, deleting the agent
+        namespace, the runs are awaited one after the other. While the workflow waits here, deleting the agent
         of a child that has ended raises `Conflict`.
 
         Example:

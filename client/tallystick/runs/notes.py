@@ -34,6 +34,7 @@ DELAY: Final = "delay"
 BEGUN: Final = "begun"
 DEFAULTS: Final = "defaults"
 EDIT: Final = "edit"
+COLLECTED: Final = "collected"
 _FORGOTTEN: Final = "forgotten"
 _KINDS: Final = {
     NOTE + kind: kind
@@ -56,6 +57,7 @@ _KINDS: Final = {
         BEGUN,
         DEFAULTS,
         EDIT,
+        COLLECTED,
         _FORGOTTEN,
     )
 }

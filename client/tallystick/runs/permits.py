@@ -27,9 +27,10 @@ from tallystick._util.shield import shield
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError, Unavailable, Undecided
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.log import AgentLog
+from tallystick.runs.parents_place import ParentsPlace
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import refused_by_older_nodes
-from tallystick.runs.scope import outside_runs
+from tallystick.runs.scope import INLINE_CALL, outside_runs
 from tallystick.runs.state_turns import MustGiveWayError, StateTurns
 from tallystick.v1 import permit_pb2 as pb
 
@@ -91,6 +92,10 @@ class Permits:
         self._attempts = KeyedLocks()
         self._sending: dict[object, asyncio.Task[None]] = {}
         """The last request that was begun in the background, for each queue."""
+        self._parents_place: ParentsPlace | None = None
+        if (call := INLINE_CALL.get() or run.payer) and call.run.execution and call.run.loop is run.loop:
+            suspension = cast("Any", call.run.execution).suspension
+            self._parents_place = call.parents_place = call.parents_place or ParentsPlace(suspension)
 
     @asynccontextmanager
     async def attempt(self, call: Call, limit: Limit, key: str, units: int) -> AsyncGenerator[None]:
@@ -200,13 +205,16 @@ class Permits:
         if earlier := self._sending.get(permit.queue):  # It may give up the place that this request would take over.
             await asyncio.wait([earlier])
         self._run.check_running()
+        if place := self._parents_place:
+            place.record(permit, is_used=not permit.is_over)
         sent_s = self._calls.runtime.clock()
         permit.asking = asyncio.create_task(self._ask(permit, around))
         answer = await shield(permit.asking)
         permit.asking, permit.number = None, answer.number
         if answer.state == pb.PERMIT_STATE_WAITING:
             with self.state_turns.watching(permit, call, partial(self._watch, answer)) as look:
-                await self._wait(permit, call, look, answer)
+                wait = self._wait(permit, call, look, answer)
+                await (place.lend_during(wait, permit, is_behind_block=answer.is_behind_block) if place else wait)
         elif answer.state == pb.PERMIT_STATE_HELD:
             permit.is_held = not permit.is_over
             if permit.limit.rate and self._calls.runtime.clock() - sent_s > RATE_GRANT_MS / 1000:
@@ -260,6 +268,8 @@ class Permits:
     def _give_up(self, permit: Permit) -> None:
         asking, request = permit.asking, pb.ReleasePermitRequest(number=permit.number)
         permit.asking, permit.number, permit.is_held = None, 0, False
+        if self._parents_place:
+            self._parents_place.record(permit, is_used=False)
 
         async def release() -> None:
             if asking:

@@ -29,6 +29,7 @@ from tallystick.runs.notes import DEFAULTS
 from tallystick.runs.shapes import made_defaults
 
 if TYPE_CHECKING:
+    from tallystick.runs.parents_place import ParentsPlace
     from tallystick.runs.run import Run
     from tallystick.runs.step_clock import StepClock
     from tallystick.runs.stored_calls import StoredCall
@@ -72,9 +73,11 @@ class Scope:
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
         clock: counts the time of an attempt that has a `timeout_s`.
+        parents_place: in the scope of an inline child's call, it is shared by the runs that use limits there.
     """
 
     clock: StepClock | None = None
+    parents_place: ParentsPlace | None = None
     blocking_agent: Callable[[], object] | None = None
 
     def __init__(self, run: Run, inside: str = "", caller: Caller | None = None, *, has_state: bool = False) -> None:
@@ -211,6 +214,9 @@ def _entered(scope: Scope | None) -> Iterator[None]:
         _LAST_DONE.reset(outer_done)
         CURRENT.reset(outer)
 
+
+INLINE_CALL: Final[ContextVar[Scope | None]] = ContextVar("tallystick_inline_call", default=None)
+"""In a workflow that another one executes with `Agent.run`, the scope of the outermost such call."""
 
 _LAST_DONE: Final[ContextVar[tuple[Scope, tuple[_DoneAnswer, ...]] | None]] = ContextVar(
     "tallystick_done", default=None

@@ -1559,6 +1559,8 @@ class OutputBatch(_message.Message):
     READ_SEQ_FIELD_NUMBER: _builtins.int
     DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
     CONDITION_FIELD_NUMBER: _builtins.int
+    COLLECTS_FIELD_NUMBER: _builtins.int
+    COLLECTS_UNTIL_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     batch: _builtins.int
@@ -1567,6 +1569,8 @@ class OutputBatch(_message.Message):
     """a state that the run has read, plus 1; retention keeps it while the run is open"""
     deadline_unix_ms: _builtins.int
     """for a run with a time limit whose claim has set no deadline"""
+    collects_until: _builtins.str
+    """that lasts until the run ends, or has a step whose name begins with this"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -1574,6 +1578,10 @@ class OutputBatch(_message.Message):
     @_builtins.property
     def condition(self) -> Global___ValueCondition:
         """the nodes record when this is next met, whether or not the run is suspended"""
+
+    @_builtins.property
+    def collects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """children whose results the run is about to read; once ended, they can't be deleted"""
 
     def __init__(
         self,
@@ -1586,10 +1594,12 @@ class OutputBatch(_message.Message):
         read_seq: _builtins.int = ...,
         deadline_unix_ms: _builtins.int = ...,
         condition: Global___ValueCondition | None = ...,
+        collects: _abc.Iterable[_builtins.int] | None = ...,
+        collects_until: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "condition", b"condition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "batch", b"batch", "condition", b"condition", "deadline_unix_ms", b"deadline_unix_ms", "epoch", b"epoch", "events", b"events", "number", b"number", "read_seq", b"read_seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "batch", b"batch", "collects", b"collects", "collects_until", b"collects_until", "condition", b"condition", "deadline_unix_ms", b"deadline_unix_ms", "epoch", b"epoch", "events", b"events", "number", b"number", "read_seq", b"read_seq"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2010,7 +2020,6 @@ class SuspendRunRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
     WAKES_ON_FAILURE_FIELD_NUMBER: _builtins.int
-    COLLECTS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     wake_unix_ms: _builtins.int
@@ -2031,10 +2040,6 @@ class SuspendRunRequest(_message.Message):
     def runs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValueCondition]: ...
-    @_builtins.property
-    def collects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """children whose results it reads when it wakes; once ended, they can't be deleted"""
-
     def __init__(
         self,
         *,
@@ -2050,11 +2055,10 @@ class SuspendRunRequest(_message.Message):
         actor: _builtins.str = ...,
         ends: _builtins.int = ...,
         wakes_on_failure: _builtins.bool = ...,
-        collects: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "collects", b"collects", "conditions", b"conditions", "ends", b"ends", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "conditions", b"conditions", "ends", b"ends", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -244,9 +244,10 @@ class Execution:
 
     async def keep_state(self, seq: int) -> None:
         """Keep retention from removing a state that may be older than the run, since each replay reads it again."""
-        await self._tell_node(read_seq=seq + 1)
+        await self.tell_node(read_seq=seq + 1)
 
-    async def _tell_node(self, **fields: Any) -> None:
+    async def tell_node(self, **fields: Any) -> None:
+        """Send these fields of an `OutputBatch`."""
         request, ref = workflow_pb2.AddOutputRequest(), self.store.ref(self.agent[1])
         request.batches.add(agent=ref, number=self.number, epoch=self._stored.epoch, **fields)
         await self.store.write(lambda stub: stub.AddOutput, request)
@@ -516,7 +517,7 @@ class Execution:
             with suppress(Suspended, TallystickError), self.suspension.reaching_store():
                 if not self._stored.deadline_unix_ms:  # The clocks disagreed at the claim. This waits until they agree.
                     self._stored.deadline_unix_ms = await self.waits.now_unix_ms() + self._stored.timeout_ms
-                    await self._tell_node(deadline_unix_ms=self._stored.deadline_unix_ms)
+                    await self.tell_node(deadline_unix_ms=self._stored.deadline_unix_ms)
                 await self.waits.sleep_until(self._stored.deadline_unix_ms)
                 await self.store.write(lambda stub: stub.CancelRun, request)
 

@@ -114,18 +114,16 @@ class WorkflowPermits(Permits):
         return {each.call: each.number for each in blocks if each.state == pb.PERMIT_STATE_HELD}
 
     async def _wait(self, permit: Permit, call: Call, look: Look, place: pb.PermitResponse | None, /) -> None:
-        scope = call.caller.scope
-        wait = Wait(call.name, None, bool(scope.inside), is_behind_block=bool(place and place.is_behind_block))
+        is_inside, is_behind_block = bool(call.caller.scope.inside), bool(place and place.is_behind_block)
+        wait = Wait(call.name, None, is_inside, is_at_limit=True, is_behind_block=is_behind_block)
         if not permit.outlasts_lease:
             self._steps.add(wait)
-        if place and not place.should_stay:
+        if place and not (place.should_stay or self._parents_place):  # Only a child that is awake can lend that place.
             self._wakeable.add(wait)
-        self._suspension.waits_at_limits += 1
         try:
             self._cancellation.rests(call)
             await self._waits.waiting(wait, look)
         finally:
-            self._suspension.waits_at_limits -= 1
             self._steps.discard(wait)
             self._wakeable.discard(wait)
         await self._continue(call)

@@ -8,8 +8,8 @@ retried like any other.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
@@ -18,9 +18,10 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped, without_shape
 from tallystick.errors import Conflict, Invalid, Reason, Refused
-from tallystick.runs.identity import call_digest
+from tallystick.runs.identity import NOTE, call_digest
 from tallystick.runs.large_results import looks_like_reference
-from tallystick.runs.notes import FAILURE
+from tallystick.runs.notes import COLLECTED, FAILURE
+from tallystick.runs.run import on_loop
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.v1.workflow_pb2 import RUN_STATUS_DONE, RunInfo, RunName
 from tallystick.workflows.code import retrieve
@@ -52,12 +53,13 @@ async def results(runs: Sequence[RunHandle[Any]], *, return_exceptions: bool) ->
     if len(runs) > RUN_CALLS:
         raise Invalid(f"a workflow can wait for {RUN_CALLS} runs at once, not {len(runs)}", reason=Reason.TOO_LARGE)
     outcomes: dict[int, Any] = {}
-    with ExitStack() as stack:
+    async with AsyncExitStack() as stack:
+        until = await stack.enter_async_context(_collecting(execution, scope, runs))
         for run in () if return_exceptions else runs:  # So a retry reaches every child that has failed.
             stack.enter_context(execution.children.awaiting(run.agent, run.id))
         while left := {at: (run.agent, run.id) for at, run in enumerate(runs) if at not in outcomes}:
             identity: JSON = [[[at, *name] for at, name in left.items()], return_exceptions]
-            look = partial(_ends, execution, scope, left, not return_exceptions)
+            look = partial(_ends, execution, scope, left, "" if outcomes else until, not return_exceptions)
             came = partial(_over_unix_ms, execution.store, list(left.values()), not return_exceptions)
             ends: Any = await execution.waits.recorded("agent.results", identity, None, look, came)
             shapes = ends.shape if isinstance(ends, Shaped) else {}
@@ -65,6 +67,28 @@ async def results(runs: Sequence[RunHandle[Any]], *, return_exceptions: bool) ->
                 shaped = [Shaped(kept[0], shapes[str(at)])] if str(at) in shapes else kept
                 outcomes[at] = await _outcome(runs[at], shaped, return_exceptions)
     return [outcomes[at] for at in range(len(runs))]
+
+
+@asynccontextmanager
+async def _collecting(execution: Execution, scope: Scope, runs: Sequence[RunHandle[Any]]) -> AsyncGenerator[str]:
+    """Store a note after the block, and yield how its name begins. The nodes keep the children until it exists."""
+    digest = digest_of([COLLECTED, scope.inside, [[*name] for name in sorted({(run.agent, run.id) for run in runs})]])
+    notes, key = scope.run.replay.notes, digest_of([digest, scope.counts.next(digest), execution.retries])
+
+    async def store() -> None:
+        scope.order.hold(key)  # A replay doesn't wait here, so no later result may overtake this one.
+        try:
+            async with execution.control.calling(scope):
+                notes.add(COLLECTED, key, {})
+                await notes.write()
+        finally:
+            scope.order.release(key)
+
+    try:
+        yield f"{scope.run.name}:{NOTE}{COLLECTED}:{key}:"
+    finally:
+        if runs and not (notes.get(COLLECTED, key) or scope.run.has_ended or execution.suspension.over.done()):
+            await on_loop(scope.run.loop, store)
 
 
 async def _outcome(run: RunHandle[Any], kept: Sequence[Any], returns_error: bool) -> Any:
@@ -79,14 +103,15 @@ async def _outcome(run: RunHandle[Any], kept: Sequence[Any], returns_error: bool
 
 
 async def _ends(
-    execution: Execution, scope: Scope, names: dict[int, tuple[str, str]], fails_early: bool, wait: Wait
+    execution: Execution, scope: Scope, names: dict[int, tuple[str, str]], until: str, fails_early: bool, wait: Wait
 ) -> JSON:
     """Wait, and return the ended runs in the order of their ends, each as `[index]` or as `[index, result]`."""
     store, own = execution.store, RunName(agent=execution.agent[1], id=execution.id)
-    seen: dict[tuple[str, str], RunInfo] = {}  # The nodes protect a result only while this run is suspended.
     while True:
-        stored = [run async for run in store.get_many(list(names.values()))]
-        found = [run or seen.get(name, RunInfo()) for name, run in zip(names.values(), stored, strict=True)]
+        found = [run or RunInfo() async for run in store.get_many(list(names.values()))]
+        if until and (children := [run.number for run in found if run.parent == own]):
+            await execution.tell_node(collects=children, collects_until=until)
+            until = ""
         # An error that earlier code has handled must come again. `result` has it, as it has that of a missing run.
         found = [RunInfo() if run.retries and _has_unseen_error(scope, store, run) else run for run in found]
         unended = {run.number: run for run in found if run.number and not STATUSES[run.status].has_ended}
@@ -95,13 +120,11 @@ async def _ends(
         if not unended or any(run.parent != own or (fails_early and _has_failed(run)) for run in ended.values()):
             return await _to_store(store, ended)
         count = len(unended) if all(run.parent == own for run in unended.values()) else 1
-        children = tuple(run.number for run in found if run.parent == own)
-        wait = replace(wait, runs=tuple(unended), ends=count, wakes_on_failure=fails_early, collects=children)
-        seen |= {names[at]: run for at, run in ended.items()}
+        wait = replace(wait, runs=tuple(unended), ends=count, wakes_on_failure=fails_early)
         try:
             for run in unended.values():
                 execution.check_other_agent(run.agent)
-            await execution.waits.waiting(wait, partial(_until_over, store, list(unended.values()), wait, seen))
+            await execution.waits.waiting(wait, partial(_until_over, store, list(unended.values()), wait))
         except Conflict as error:
             if fails_early or error.reason is not Reason.RUN_CIRCLE:
                 raise
@@ -127,16 +150,12 @@ async def _over_unix_ms(store: WorkflowStore, names: list[tuple[str, str]], fail
     return max((run.ended_unix_ms for run in ended), default=0) if len(ended) == len(found) else 0
 
 
-async def _until_over(
-    store: WorkflowStore, runs: Sequence[RunInfo], wait: Wait, seen: dict[tuple[str, str], RunInfo]
-) -> None:
+async def _until_over(store: WorkflowStore, runs: Sequence[RunInfo], wait: Wait) -> None:
     tasks = [asyncio.create_task(store.ended(run.agent, run.id)) for run in runs]
     try:
         with suppress(Refused):  # The next look finds out which run is gone.
             for count, ended in enumerate(asyncio.as_completed(tasks), 1):
-                run = await ended
-                seen[run.agent, run.id] = run
-                if (_has_failed(run) and wait.wakes_on_failure) or count == wait.ends:
+                if (_has_failed(await ended) and wait.wakes_on_failure) or count == wait.ends:
                     return
     finally:
         for task in tasks:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
@@ -44,8 +44,7 @@ class Wait:
         is_inside: a step waits, so the run cannot be suspended for it.
         question, runs: the id of a question, or the numbers of runs.
         ends: so many of these runs must end. With `wakes_on_failure`, one without a result is enough.
-        collects: the numbers of the children whose results are stored only after the wait.
-        is_behind_block: it waits for a permit whose holder may need a worker.
+        is_at_limit, is_behind_block: it waits for a permit, and for one whose holder may need a worker.
         around: the permits of the blocks that can continue when it is over.
     """
 
@@ -57,7 +56,7 @@ class Wait:
     runs: tuple[int, ...] = ()
     ends: int = 1
     wakes_on_failure: bool = False
-    collects: tuple[int, ...] = ()
+    is_at_limit: bool = False
     is_behind_block: bool = False
     condition: workflow_pb2.ValueCondition | None = None
     around: tuple[object, ...] = field(default_factory=AROUND.get)
@@ -215,12 +214,17 @@ class Suspension:
         with outside_runs():
             self.suspending = asyncio.create_task(self._suspend(request))
 
-    async def before_making(self, scope: Scope) -> None:
-        """Hold back a new call of a run that is parked, handed back or held."""
+    async def regain_place(self) -> None:
+        """Wait until it has a place on its worker, if it is parked."""
         if self.parked:
             self.wants_place = True
             self._on_change()
             await asyncio.wait([self.parked, self.over], return_when=asyncio.FIRST_COMPLETED)
+
+    async def before_making(self, scope: Scope) -> None:
+        """Hold back a new call of a run that is parked, handed back or held."""
+        if self.parked:
+            await self.regain_place()
         await self.check_not_held(scope)
         if self.is_handed_back and not scope.inside:
             self._held += 1
@@ -273,6 +277,7 @@ class Suspension:
     def waiting(self, wait: Wait) -> Iterator[asyncio.Future[BaseException]]:
         """Count the block as a wait, and give it the future that interrupts it."""
         self.waits[wait] = self._loop.create_future()
+        self.waits_at_limits += wait.is_at_limit
         self._behind_blocks += wait.is_behind_block
         if wait.is_inside:
             self._inner_waits.add(wait)
@@ -281,9 +286,14 @@ class Suspension:
             yield self.waits[wait]
         finally:
             del self.waits[wait]
+            self.waits_at_limits -= wait.is_at_limit
             self._behind_blocks -= wait.is_behind_block
             self._inner_waits.discard(wait)
             self._changed()
+
+    def waiting_in_child(self, *, is_behind_block: bool) -> AbstractContextManager[object]:
+        """Count the block as the wait of an inline child for permits."""
+        return self.waiting(Wait("", None, is_inside=True, is_at_limit=True, is_behind_block=is_behind_block))
 
     @contextmanager
     def reading_output(self) -> Iterator[None]:
@@ -378,7 +388,6 @@ class Suspension:
             runs=list({number: None for wait in waits for number in wait.runs}),
             ends=min((wait.ends for wait in waits if wait.runs), default=0),  # No wait can be over after fewer.
             wakes_on_failure=any(wait.wakes_on_failure for wait in waits),
-            collects=sorted({number for wait in waits for number in wait.collects}),
             knows_cancel=self.knows_cancel,
         )
 

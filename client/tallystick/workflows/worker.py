@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing, nullcontext, suppress
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -23,7 +23,7 @@ from tallystick.runs.lease import holder_name
 from tallystick.runs.log import AgentLog
 from tallystick.runs.pause import PauseGrants, PauseLeases
 from tallystick.runs.run import recorded
-from tallystick.runs.scope import outside_runs
+from tallystick.runs.scope import CURRENT, INLINE_CALL, Scope, outside_runs
 from tallystick.v1 import lease_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.decorator import Workflow
@@ -439,6 +439,8 @@ async def run_here(
         request.parent.agent, request.parent.id = execution.agent[1], execution.id
     else:
         check_no_budget(workflow.name)
+    scope, outer = CURRENT.get(), INLINE_CALL.get()
+    call = outer or (scope and (scope.run.payer or Scope(scope.run)))
 
     async def run(key: str) -> JSON:
         request.id = (key or store.calls.runtime.new_key())[-20:]
@@ -460,9 +462,15 @@ async def run_here(
         if answer.has_caller:
             logger.warning(_SHARED, started.id, agent)
         handle = _RunHere(store, open_log(store, agent), started.id)
+        INLINE_CALL.set(call if call and call.run.execution else None)
+        permits = execution.run.replay.permits if execution and execution.store.calls is store.calls else None
         try:
-            return await worker._result_of(handle, started.number)  # noqa: SLF001 - not public
-        finally:  # The node doesn't know of a caller that has come at the same moment, or that uses another node.
+            # After a crash, another worker may execute the child, and doesn't know the permits around this call.
+            with permits.awaiting([started.number]) if permits and request.HasField("parent") else nullcontext():
+                return await worker._result_of(handle, started.number)  # noqa: SLF001 - not public
+        finally:
+            INLINE_CALL.set(outer)
+            # The node doesn't know of a caller that has come at the same moment, or that uses another node.
             if not (answer.has_caller or started.ended_unix_ms) and handle.ended_by not in ("", worker.holder):
                 logger.warning(_SHARED, started.id, agent)
 

@@ -385,6 +385,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                     each.deadline_unix_ms if self._is_upgraded else 0,
                     value_waits.condition_of(each.condition).text if each.condition.name else "",
                     dates_usage=self._is_upgraded,
+                    collects=tuple(each.collects) if self._is_upgraded else (),
+                    collects_until=each.collects_until if self._is_upgraded else "",
                 ),
                 "",
             )
@@ -499,7 +501,6 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             conditions=tuple(value_waits.condition_of(each).text for each in request.conditions),
             ends=request.ends if self._is_upgraded else 0,
             wakes_on_failure=request.wakes_on_failure and self._is_upgraded,
-            collects=tuple(request.collects) if self._is_upgraded else (),
         )
         return await self._submit(command, context)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from contextlib import nullcontext
 
 import pytest
 
@@ -11,6 +12,7 @@ import tallystick
 from tallystick import Conflict, Limit, Reason
 from tallystick.integrations._loops import open_loop
 from tallystick.runs.retry import RetryPolicy
+from tallystick.testing import eventually
 from tallystick.workflows import places
 from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
 
@@ -209,3 +211,51 @@ async def test_a_tool_has_its_whole_time_after_a_question_and_a_wait_for_a_permi
     with pytest.raises(TimeoutError, match="took longer than 10 s"):
         await client.agent("a").run(plain)
     assert happened == ["a", "a"]
+
+
+@tallystick.workflow
+async def calling_inline(agent, kinds, key, count=1, outer=None):
+    if not kinds:
+        return await around_locked.__wrapped__(key, count)
+    function = calling_inline if kinds[0] == "workflow" else calling_inline.function
+    async with agent.limit(MUTEX, key=outer) if outer else nullcontext():
+        if outer:
+            await agent.sleep(5)
+        return await agent.client.agent(f"{agent.name}/child").run(function, kinds[1:], key, count)
+
+
+INLINE = [["plain"], ["workflow"], ["plain", "workflow", "plain"]]
+
+
+@pytest.mark.parametrize("kinds", INLINE)
+@simulated()
+async def test_a_parent_leaves_its_place_to_others_while_its_inline_child_waits(cluster, client, kinds):
+    runs = [await client.agent(f"big{n}").start(calling_inline, kinds, "big", 1 + n % 2) for n in range(3)]
+    await client.agent("small").start(locking, "small")
+    async with client.worker(calling_inline, locking, concurrency=2):
+        for run in runs:
+            await run.result(timeout_s=300)
+    assert happened == ["small"] + ["big"] * 4
+
+
+@pytest.mark.parametrize("kinds", INLINE[:2])
+@simulated()
+async def test_an_inline_child_works_only_while_its_parent_has_a_place(cluster, client, kinds):
+    holder = asyncio.create_task(client.agent("holder").run(locking, "a", 8))
+    await eventually(lambda: anext(client.permits(), None), within_s=5, what="the permit is held")
+    run = await client.agent("parent").start(calling_inline, kinds, "a", 2)
+    for key in "bc":
+        await client.agent(key).start(locking, key, 20 if key == "b" else 1)
+    async with client.worker(calling_inline, locking, concurrency=1):
+        await asyncio.gather(holder, run.result(timeout_s=100), has_happened("c"))
+    assert happened[:3] == ["a", "b", "a"]
+
+
+@pytest.mark.parametrize("kinds", INLINE)
+@simulated()
+async def test_a_circle_through_inline_children_is_refused(cluster, client, kinds):
+    async with client.worker(calling_inline):
+        runs = [await client.agent(key).start(calling_inline, kinds, key, outer=outer) for key, outer in ("ab", "ba")]
+        ends = await asyncio.gather(*(run.result(timeout_s=60) for run in runs), return_exceptions=True)
+    assert [getattr(end, "reason", end) for end in ends if end] == [Reason.RUN_CIRCLE]
+    assert [each async for each in client.permits()] == []

@@ -8,7 +8,7 @@ import pytest
 
 import tallystick
 from tallystick.testing import SimCluster
-from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -256,14 +256,46 @@ async def stay_awake():
 
 @tallystick.workflow
 async def busy_lead(agent):
-    return (await asyncio.gather(agent.results(await started(agent, [(0, 1), (5, 2), (20, 3)])), stay_awake()))[0]
+    children = await started(agent, [(0, 1), (0, "bad"), (5, "large"), (40, 3)])
+    outcomes, _ = await asyncio.gather(agent.results(children, return_exceptions=True), stay_awake())
+    await agent.client.team("child/").delete()
+    return [str(each)[:7] for each in outcomes]
 
 
 @simulated()
-async def test_a_parent_that_is_awake_keeps_the_results_of_deleted_children(cluster, client):
-    async with client.worker(busy_lead, child):
-        run = await client.agent("lead").start(busy_lead)
-        await cluster.sleep(10)
-        for name in ("child/0", "child/1"):
-            await client.agent(name).delete()
-        assert await run.result() == [1, 2, 3]
+async def test_children_also_stay_while_their_parent_is_awake_or_has_crashed(cluster, client):
+    async def check_all_stay():
+        await cluster.sleep(8)
+        for at in range(3):
+            with pytest.raises(tallystick.Conflict, match="has yet to read"):
+                await client.agent(f"child/{at}").delete()
+
+    async with client.worker(child):
+        async with killed_afterwards(cluster, busy_lead, ttl_s=5):
+            run = await client.agent("lead").start(busy_lead)
+            await check_all_stay()
+        await check_all_stay()
+        async with client.worker(busy_lead):
+            await check_all_stay()
+            assert await run.result() == ["1", "no good", "xxxxxxx", "3"]
+
+
+@tallystick.workflow
+async def looking_twice(agent):
+    children = await started(agent, [(0, 1), (600, 2)])
+    for _ in range(2):
+        await agent.first(team=agent.results(children), deadline=agent.sleep(10))
+        await note("gave up")
+    await agent.receive()
+
+
+@simulated()
+async def test_a_call_that_has_lost_a_race_keeps_no_child(cluster, client):
+    async with client.worker(looking_twice, child):
+        run = await client.agent("lead").start(looking_twice)
+        await has_happened("gave up")
+        await has_status(run, "waiting")
+        with pytest.raises(tallystick.Conflict, match="has yet to read"):
+            await client.agent("child/0").delete()
+        await has_happened("gave up", 2)
+        await client.agent("child/0").delete()

@@ -172,7 +172,7 @@ SAMPLES = [
         budgets=(b'{"d":1}', b""),
         begun_first=True,
     ),
-    runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me", 2, True, ("c2", "c1"), (8, 6)),
+    runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me", 2, True, ("c2", "c1")),
     runs.EndRun(7, AGENT, 2, 3, RunStatus.FAILED, b"[1]", 4, ("s2", "s1"), "me", True),
     runs.CancelRun(7, AGENT, "r", True, "me", True),
     runs.PassOnChanges(7),
@@ -180,7 +180,9 @@ SAMPLES = [
     runs.RetryRun(7, AGENT, "r", 2),
     runs.ResumeRuns(7),
     runs.RemoveEndedRuns(7, 2, 3, True),
-    output.AddOutput(7, AGENT, 2, 3, 4, (OutputEvent(OutputKind.USAGE, "s", 5, b'{"tokens":6}'),), 7, 8, "c1", True),
+    output.AddOutput(
+        7, AGENT, 2, 3, 4, (OutputEvent(OutputKind.USAGE, "s", 5, b'{"tokens":6}'),), 7, 8, "c1", True, (8, 6), "u"
+    ),
     inbox.SendMessage(7, AGENT, "key", b"[1]", "me", "token"),
     inbox.TakeMessage(7, AGENT, 2, 3, "s", step_begun_mutation("s", 1, b"", ""), TAKEN, "me", 4),
     permits.AskPermit(

@@ -2226,7 +2226,6 @@ class SuspendRun(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
     WAKES_ON_FAILURE_FIELD_NUMBER: _builtins.int
-    COLLECTS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     wake_unix_ms: _builtins.int
@@ -2243,8 +2242,6 @@ class SuspendRun(_message.Message):
     def runs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def conditions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def collects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -2260,11 +2257,10 @@ class SuspendRun(_message.Message):
         actor: _builtins.str = ...,
         ends: _builtins.int = ...,
         wakes_on_failure: _builtins.bool = ...,
-        collects: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "collects", b"collects", "conditions", b"conditions", "ends", b"ends", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "target", b"target", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "conditions", b"conditions", "ends", b"ends", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "target", b"target", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2466,6 +2462,8 @@ class AddOutput(_message.Message):
     READ_SEQ_FIELD_NUMBER: _builtins.int
     DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
     DATES_USAGE_FIELD_NUMBER: _builtins.int
+    COLLECTS_FIELD_NUMBER: _builtins.int
+    COLLECTS_UNTIL_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     batch: _builtins.int
@@ -2473,10 +2471,13 @@ class AddOutput(_message.Message):
     read_seq: _builtins.int
     deadline_unix_ms: _builtins.int
     dates_usage: _builtins.bool
+    collects_until: _builtins.str
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___OutputEvent]: ...
+    @_builtins.property
+    def collects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -2489,10 +2490,12 @@ class AddOutput(_message.Message):
         read_seq: _builtins.int = ...,
         deadline_unix_ms: _builtins.int = ...,
         dates_usage: _builtins.bool = ...,
+        collects: _abc.Iterable[_builtins.int] | None = ...,
+        collects_until: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "condition", b"condition", "dates_usage", b"dates_usage", "deadline_unix_ms", b"deadline_unix_ms", "epoch", b"epoch", "events", b"events", "number", b"number", "read_seq", b"read_seq", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "collects", b"collects", "collects_until", b"collects_until", "condition", b"condition", "dates_usage", b"dates_usage", "deadline_unix_ms", b"deadline_unix_ms", "epoch", b"epoch", "events", b"events", "number", b"number", "read_seq", b"read_seq", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

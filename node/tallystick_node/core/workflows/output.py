@@ -38,6 +38,7 @@ class AddOutput:
     `deadline_unix_ms` begins the time limit of a run that was claimed while the clocks disagreed.
     `condition` is the text of a `Condition` that the run begins to wait for.
     `dates_usage` also adds the usage to the sums of the current minute.
+    `collects` are children whose results are kept until the run has a step that begins with `collects_until`.
     """
 
     time_unix_ms: int
@@ -50,11 +51,15 @@ class AddOutput:
     deadline_unix_ms: int = 0
     condition: str = ""
     dates_usage: bool = False
+    collects: tuple[int, ...] = ()
+    collects_until: str = ""
 
     def check(self) -> None:
         check_agent(self.target)
         check_numbers(number=self.number, batch=self.batch, deadline_unix_ms=self.deadline_unix_ms)
         checks.check_count("events", len(self.events), limits.OUTPUT_EVENTS)
+        checks.check_count("collects", len(self.collects), limits.RUN_CALLS)
+        checks.check_bytes("collects_until", self.collects_until.encode(), limits.RUN_LABEL_BYTES)
         for event in self.events:
             check_label("step", event.step)
             if event.kind is OutputKind.USAGE:
@@ -74,6 +79,8 @@ def add(tables: Tables, command: AddOutput) -> Applied:
         rows.save_run(run := run._replace(deadline_unix_ms=command.deadline_unix_ms))
     if command.condition:
         rows.add_condition(run, command.condition)
+    if command.collects:
+        rows.add_collected(run, command.collects, command.collects_until)
     if command.batch <= run.batch:
         return Applied(RunsResult(replayed=True))
     seq, size_bytes, used = run.outputs, run.output_bytes, list[bytes]()

@@ -79,7 +79,7 @@ def _waits_of_holders(tables: Tables, wanted: Permit, under: Callable[[Permit], 
 def _waits_under(tables: Tables, holder: Permit) -> list[Permit]:
     """Return the waiters among the calls under a permit, and among the runs that its holder waits for."""
     rows, most = tables.workflows, bounds.RUN_PLACES
-    found = [each for each in rows.permits.waiters_of(holder.target, most) if holder.number in each.around]
+    found = list(rows.permits.waiters_under(holder, most))
     for run in filter(None, map(rows.run_numbered, holder.awaited[:most])):
         found += [each for each in rows.permits.waiters_of(run.target, most) if each.run == run.number]
     return found

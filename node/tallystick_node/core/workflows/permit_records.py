@@ -99,6 +99,10 @@ class PermitTables(Protocol):
         """Return the rows of an agent that wait at a concurrency, beginning with those under other permits."""
         ...
 
+    def waiters_under(self, holder: Permit, limit: int) -> Sequence[Permit]:
+        """Return the rows of any agent that wait at a concurrency, and have this permit around them."""
+        ...
+
     def in_state(self, queue: bytes, state: PermitState, limit: int) -> Sequence[Permit]: ...
 
     def count_given(self, queue: bytes) -> int:

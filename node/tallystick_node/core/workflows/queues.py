@@ -84,7 +84,7 @@ def end_run(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, no
     )
     save_text(tables, run, Text.RESULT, result, now)
     rows.note_end(run, status)
-    rows.remove_kinds(run.number, Mark.RESERVED, WaitKind.VALUE)
+    rows.remove_kinds(run.number, Mark.RESERVED, Mark.COLLECTS, WaitKind.VALUE)
     for permit in rows.permits.of_agent(run.target) if run.has_turn else ():
         if permit.run == run.number:
             rows.permits.remove(permit)

@@ -182,7 +182,7 @@ class Mark(enum.IntEnum):
     ENDS_LEFT = 24
     """How many of the runs that it waits for must still end, and 1 if a failure wakes it earlier or else 0."""
     COLLECTS = 57
-    """The epoch in which it was suspended, and the `SuspendRun.collects` of that command."""
+    """One for each `AddOutput.collects`: its numbers, a bar, and its `collects_until`."""
     COUNTED_BY = 20
     """The descendants whose usage is added to its own when that is read."""
     COUNTS_FOR = 21
@@ -412,8 +412,12 @@ class WorkflowTables(Protocol):
         """Return the numbers of an agent's runs that have a mark, in ascending order."""
         ...
 
+    def add_collected(self, run: RunRecord, children: Sequence[int], until: str) -> None:
+        """Add a `Mark.COLLECTS`, and remove those of the run that are over."""
+        ...
+
     def collectors(self, target: Target) -> Sequence[RunRecord]:
-        """Return the suspended parents that have yet to read the result of an ended run of an agent."""
+        """Return the parents that have yet to read the result of an ended run of an agent."""
         ...
 
     def save_mark(self, run: RunRecord, kind: Mark, numbers: Sequence[int]) -> None:

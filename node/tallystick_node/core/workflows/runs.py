@@ -182,7 +182,6 @@ class SuspendRun:
         conditions: the texts of its `Condition`s.
         knows_cancel: its code has been given the cancel. Otherwise a cancel makes it due at once.
         ends: so many of `runs` must end to wake it; 0 means 1. With `wakes_on_failure`, one without a result is enough.
-        collects: the numbers of the children whose results it reads only when it wakes.
     """
 
     time_unix_ms: int
@@ -198,13 +197,11 @@ class SuspendRun:
     ends: int = 0
     wakes_on_failure: bool = False
     conditions: tuple[str, ...] = ()
-    collects: tuple[int, ...] = ()
 
     def check(self) -> None:
         check_agent(self.target)
         check_numbers(number=self.number, wake_unix_ms=self.wake_unix_ms, runs=max(self.runs, default=0))
         checks.check_count("waits", len(self.questions) + len(self.runs) + len(self.conditions), limits.RUN_CALLS)
-        checks.check_count("collects", len(self.collects), limits.RUN_CALLS)
         checks.check_count("ends", self.ends, len(set(self.runs)))
         for question in self.questions:
             check_label("question", question)
@@ -466,8 +463,6 @@ def suspend(tables: Tables, command: SuspendRun) -> Applied:
         _check_no_circle(tables, run, number, seen)
     times = [each for each in (command.wake_unix_ms, 0 if run.cancel else run.deadline_unix_ms) if each != NEVER]
     due_unix_ms = min(times, default=NEVER)
-    if command.collects:
-        tables.workflows.save_mark(run, Mark.COLLECTS, (run.epoch, *command.collects))
     has_new_cancel = run.cancel and not command.knows_cancel
     over = {each for each in waits if _is_over(tables, run.namespace, each)}
     ends_left = max(1, command.ends) - len(over)

@@ -23,6 +23,7 @@ PERMIT_TABLES: Final = (
     "CREATE INDEX permits_in_queue ON permits (queue, state)",
     "CREATE INDEX permits_by_call ON permits (namespace, agent, branch, call)",
     "CREATE INDEX permits_wanted ON permits (namespace, agent, branch, queue) WHERE state > 1",
+    "CREATE INDEX permits_nested ON permits (namespace, around) WHERE state = 3 AND around != ''",
     """CREATE TABLE permit_times (
         queue BLOB PRIMARY KEY, granted_unix_us INTEGER NOT NULL, units INTEGER NOT NULL,
         kept_until_unix_ms INTEGER NOT NULL, served_unix_ms INTEGER NOT NULL, due_unix_ms INTEGER NOT NULL,
@@ -86,6 +87,14 @@ class SqlPermitTables:
     def waiters_of(self, target: Target, limit: int) -> Sequence[Permit]:
         which = "AND state > 1 AND +state = 3 AND concurrency ORDER BY around = '', number LIMIT ?"
         return self._of(target, "permits_wanted", which, limit)
+
+    def waiters_under(self, holder: Permit, limit: int) -> Sequence[Permit]:
+        which = "state = 3 AND around != '' AND namespace = ? AND concurrency AND instr(' ' || around || ' ', ?)"
+        query = f"INDEXED BY permits_nested WHERE {which} AND around BETWEEN ? AND ? ORDER BY around, number LIMIT ?"
+        found: list[Permit] = []
+        for first in (holder.number, *holder.around):  # A waiter's list begins with the outermost one that was held.
+            found += self._permits(query, holder.namespace, f" {holder.number} ", str(first), f"{first}!", limit)
+        return found[:limit]
 
     def awaited_limit(self, target: Target) -> str:
         """Return the name of a limit at which an agent waits, or ""."""

@@ -128,6 +128,10 @@ _OF_AGENTS: Final = ("runs", "messages", "schedules")
 _AGENT: Final = "namespace = ? AND agent = ?"
 _IN_QUEUE: Final = f"INDEXED BY runs_in_queue WHERE {_AGENT} AND status < 4"
 _OF_HOLDER: Final = "INDEXED BY runs_by_holder WHERE status = 2 AND holder = ?"
+_UNTIL: Final = "substr(run_waits.name, instr(run_waits.name, '|') + 1)"
+_IS_COLLECTED: Final = f"""EXISTS (SELECT 1 FROM runs CROSS JOIN logs USING (namespace, agent) CROSS JOIN steps
+    WHERE runs.number = run_waits.run AND logs.branch = 'main' AND steps.log = logs.number
+    AND steps.name BETWEEN {_UNTIL} AND {_UNTIL} || '~')"""
 _WAITS: Final = f"run = ? AND kind < {min(Mark)}"
 _CONDITION: Final = f"run = ? AND kind IN ({WaitKind.VALUE}, {Mark.MET}) AND name > ? AND name < ?"
 _LINKS: Final = f"kind = {Mark.DESCENDANT}"
@@ -650,11 +654,17 @@ class SqlWorkflowTables:
         which = f"WHERE run IN (SELECT number FROM runs WHERE {_AGENT}) AND kind = ? ORDER BY run"
         return [row[0] for row in self._select("run_waits", which, *target[:2], int(kind))]
 
+    def add_collected(self, run: RunRecord, children: Sequence[int], until: str) -> None:
+        self._flush()
+        self._delete("run_waits", f"run = ? AND kind = {Mark.COLLECTS} AND {_IS_COLLECTED}", run.number)
+        name = f" {' '.join(map(str, children))} |{until}"
+        self._put("run_waits", (run.number, int(Mark.COLLECTS), name, run.namespace))
+
     def collectors(self, target: Target) -> Sequence[RunRecord]:
-        numbers = f"""SELECT above.number FROM runs AS child CROSS JOIN runs AS above ON above.number = child.parent
-            CROSS JOIN run_waits ON run = above.number AND kind = {Mark.COLLECTS}
-            WHERE child.namespace = ? AND child.agent = ? AND child.status >= 4 AND above.status < 4
-            AND CAST(name AS INTEGER) = above.epoch AND instr(name || ' ', ' ' || child.number || ' ')"""
+        self._flush()
+        numbers = f"""SELECT run FROM runs AS child CROSS JOIN run_waits ON run = parent AND kind = {Mark.COLLECTS}
+            WHERE child.namespace = ? AND child.agent = ? AND child.status >= 4
+            AND instr(name, ' ' || child.number || ' ') AND NOT {_IS_COLLECTED}"""
         return self._runs(f"WHERE number IN ({numbers}) ORDER BY number", *target[:2])
 
     def save_mark(self, run: RunRecord, kind: Mark, numbers: Sequence[int]) -> None:
