@@ -105,7 +105,7 @@ def _module(text: str) -> tuple[ModuleType, str]:
 
 def _file(path: Path) -> ModuleType:
     if not path.is_file():
-        raise click.BadParameter(f"{path} is not a Python file")
+        raise click.BadParameter(f"there is no file {path}")
     sys.path.insert(0, str(path.parent.resolve()))
     if name := _importable_name(path.resolve()):  # Another module may import it too, and its code must run only once.
         return importlib.import_module(name)

@@ -105,7 +105,7 @@ def test_upcasters_of_a_file(tmp_path: Path) -> None:
     for text in (str(file), f"{file}:same"):
         (found,) = load_upcasters(text)
         assert isinstance(found, Upcaster)
-    with pytest.raises(click.BadParameter, match=r"missing\.py is not a Python file"):
+    with pytest.raises(click.BadParameter, match=r"there is no file .*missing\.py"):
         load_upcasters(str(tmp_path / "missing.py"))
 
 

@@ -68,7 +68,7 @@ def test_workflows_are_found_once(modules, names):
         ("wk_flows:three", ["wk_flows has no three"]),
         ("wk_flows wk_twin", ["two workflows have the name 'one', one in wk_flows and one in wk_twin"]),
         ("wk_missing", ["No module named 'wk_missing'"]),
-        ("wk_missing.py", ["wk_missing.py is not a Python file"]),
+        ("wk_missing.py", ["there is no file wk_missing.py"]),
         ("wk_raises.py", ['wk_raises.py", line 2', "KeyError: 'API_KEY'"]),
         ("wk_exits", ["SystemExit"]),
         ("wk_lacks", ['wk_lacks.py", line 1', "No module named 'wk_not_installed'"]),
