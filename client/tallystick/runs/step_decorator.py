@@ -75,8 +75,8 @@ def step(
     """Make a function a step, whose result is stored so that a run doesn't repeat the call after a crash.
 
     When a run continues (see `Agent.run`), a call with the same function and arguments returns its stored result,
-    wherever the call is in the code by then. A call that was interrupted runs again. Outside a run, a step is just the
-    plain function.
+    wherever the call is in the code by then. A call that was interrupted runs again. Outside a run, a step stores
+    nothing, and you have to pass its `effect_key` or `state` yourself.
 
     A call that fails is tried again after a growing pause. If the last attempt fails too, the run remembers the error,
     so that code which has caught it takes the same path after a restart. The run keeps up to 200 attributes of the
