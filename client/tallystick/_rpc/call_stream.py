@@ -152,6 +152,11 @@ class MultiplexedChannel:
         exchange = self._stream.choose_exchange()
         return exchange if exchange.call_count < limits.MAX_CALLS else None
 
+    def fail_streams(self) -> None:
+        """Fail the shared streams, so that their readers choose a node again."""
+        for exchange in self._stream.exchanges() if self._stream is not None else ():
+            exchange.fail_streams()
+
     def set_unsupported(self) -> None:
         """Use separate gRPC calls for a while, since the node does not support the service."""
         self._unsupported_until_s = self._clock() + limits.UNSUPPORTED_S
@@ -281,7 +286,7 @@ class _CallStream:
 
     def _check_idle(self, last_id: int) -> None:
         """End the stream if there was no call since the last check, and none is running."""
-        exchanges = self._exchanges()
+        exchanges = self.exchanges()
         newest_id = sum(exchange.last_id for exchange in exchanges)
 
         def check_later() -> None:
@@ -294,13 +299,14 @@ class _CallStream:
         else:
             check_later()
 
-    def _exchanges(self) -> list[_CallExchange]:
+    def exchanges(self) -> list[_CallExchange]:
         return [self._exchange, *([self._frames.exchange] if self._frames is not None else [])]
 
     def end(self) -> None:
         """Accept no more calls. The stream ends when the running ones are answered, so the shared streams fail now."""
         self.is_closing = True
-        for exchange in self._exchanges():
+        for exchange in self.exchanges():
+            exchange.after_streams = None
             exchange.fail_streams()
         self._has_outgoing.set()
 
@@ -467,7 +473,6 @@ class _CallExchange:
 
     def fail_streams(self) -> None:
         """Fail the streams as UNAVAILABLE, so that their readers continue on another connection."""
-        self.after_streams = None
         for call_id in list(self.streams):
             if (future := self.waiting.get(call_id)) is not None and not future.done():
                 future.set_exception(_error(grpc.StatusCode.UNAVAILABLE, "the connection for calls is being replaced"))

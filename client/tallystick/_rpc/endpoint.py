@@ -215,6 +215,11 @@ class Endpoint:
         self.backoff_until_s = now_s + min(_REST_MAX_S, _REST_INITIAL_S * 2 ** min(self._failures, _REST_DOUBLINGS))
         self._failures += 1
 
+    def move_waits_if_failing(self) -> None:
+        """Send the waits elsewhere if the last call has failed. They would notice a frozen node only by its pings."""
+        if self._failures and self._multiplexed is not None:
+            self._multiplexed.fail_streams()
+
     async def close(self) -> None:
         """Close the channel and end all its calls."""
         channel, self._channel = self._channel, None
@@ -373,6 +378,9 @@ class Endpoints:
             leader = None
         if leader is not None:
             self._leader, self._leader_address = leader, address
+            for endpoint in self._order:
+                if endpoint is not leader:
+                    endpoint.move_waits_if_failing()
 
     def forget_leader(self, endpoint: Endpoint) -> None:
         """Forget the leader if it was this endpoint, which failed or no longer leads."""

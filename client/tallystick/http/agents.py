@@ -157,10 +157,10 @@ async def watch(
     The data of an event has its `type`, such as `mutation`, `checkpoint` or `deleted`, and its `agent`.
     """
     need = agent_or_prefix("events", agent, prefix)
-    watches = (await admit(request, need)).watches
+    store = await admit(request, need)
     start = last_event_id or after
-    follow = partial(watches.follow, need.agent, need.prefix, None if start is None else Revision.parse(start))
-    return EventStream(follow, partial(admit, request, need))
+    follow = partial(store.watches.follow, need.agent, need.prefix, None if start is None else Revision.parse(start))
+    return EventStream(follow, partial(admit, request, need), store.run_reads)
 
 
 @router.get("/v1/contexts/{context}", response_model=models.Context)

@@ -14,6 +14,7 @@ from tallystick._rpc.cancellation import cancel_all
 from tallystick.errors import TallystickError, Unavailable
 from tallystick.http import limits, problems
 from tallystick.http.answers import HEADERS
+from tallystick.http.read_queue import ReadQueue
 
 MEDIA_TYPE: Final = "text/event-stream"
 END: Final = "end"
@@ -50,16 +51,20 @@ class EventStream(Response):
 
     Args:
         check: raises if the reader has lost its permission.
+        reads: the stream waits for its first frame for as long as the nodes answer these.
     """
 
     media_type = MEDIA_TYPE
 
     def __init__(
-        self, produce: Callable[[Put], Coroutine[Any, Any, None]], check: Callable[[], Awaitable[object]]
+        self,
+        produce: Callable[[Put], Coroutine[Any, Any, None]],
+        check: Callable[[], Awaitable[object]],
+        reads: ReadQueue,
     ) -> None:
         self.status_code, self.background = 200, None
         self.init_headers({**HEADERS, "X-Accel-Buffering": "no"})  # Otherwise nginx holds the events back.
-        self._produce, self._check = produce, check
+        self._produce, self._check, self._reads = produce, check, reads
         self._frames: asyncio.Queue[bytes | Exception | None] = asyncio.Queue(limits.UNSENT_FRAMES)
         self._has_begun = False
 
@@ -81,9 +86,14 @@ class EventStream(Response):
         await self._produce(self._frames.put)
 
     async def _keep_alive(self) -> None:
-        await asyncio.sleep(limits.START_S)
-        if not self._has_begun:
-            raise Unavailable(f"a stream has reached no node within {limits.START_S:g} s")
+        while True:
+            answered = self._reads.answered
+            await asyncio.sleep(limits.START_S)
+            if self._has_begun:
+                break
+            if self._reads.answered == answered:
+                raise Unavailable(f"a stream has reached no node within {limits.START_S:g} s")
+            await self._check()
         while True:
             await self._check()
             await self._frames.put(_KEEPALIVE)

@@ -41,7 +41,7 @@ KEEPALIVE_S: Final = 15.0
 """Interval at which a stream sends a comment, so that proxies keep it open, and asks the host's function again."""
 
 START_S: Final = 10.0
-"""Time in which a stream has to reach a node. After that, it ends and the reader connects again."""
+"""A new stream ends if no node answers for this long, and the reader connects again."""
 
 UNSENT_FRAMES: Final = 4
 """Events that are queued for a connection."""

@@ -174,7 +174,7 @@ async def read_output(
     if (last_event_id or after) == END:
         return Response(status_code=204, headers=HEADERS)
     stream = RunStream(request, store, agent, run, number_in(last_event_id or after, "after"), included)
-    return EventStream(stream.follow, admit_all)
+    return EventStream(stream.follow, admit_all, store.run_reads)
 
 
 @router.post("/v1/agents/{agent}/messages", status_code=204)

@@ -10,7 +10,7 @@ from tallystick._client import Client
 from tallystick._model.json import JSON, check_text
 from tallystick._shared.calls import calls_of
 from tallystick.history.earlier_attempt import pinned_key
-from tallystick.http import limits
+from tallystick.http.read_queue import ReadQueue
 from tallystick.http.watches import Watches
 from tallystick.runs.questions import Question, Questions
 from tallystick.v1 import workflow_pb2
@@ -47,12 +47,12 @@ class Store:
 
     def __init__(self, client: Client) -> None:
         self.client = client
-        self.run_reads = asyncio.Semaphore(limits.RUN_READS)
+        self.run_reads = ReadQueue()
         calls = calls_of(client)
         self._questions = Questions(calls, client.namespace, client.agent)
         self._workflows = WorkflowStore(calls, client.namespace, calls.actor, has_secrets=False)
         self._starts = WorkflowStore(calls, client.namespace, calls.actor)
-        self.watches = Watches(calls, client.namespace)
+        self.watches = Watches(calls, client.namespace, self.run_reads)
 
     def run_to_read(self, agent: str, run_id: str) -> RunHandle[Any]:
         """Return a run whose values keep their references, since the host's secrets must not reach its callers."""

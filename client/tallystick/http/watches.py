@@ -22,6 +22,7 @@ from tallystick.errors import Compacted, TallystickError
 from tallystick.http import limits
 from tallystick.http.answers import encoded
 from tallystick.http.event_stream import Put, frame
+from tallystick.http.read_queue import ReadQueue
 from tallystick.http.time_slices import TimeSlicer
 from tallystick.v1 import state_pb2
 
@@ -29,15 +30,15 @@ from tallystick.v1 import state_pb2
 class Watches:
     """The shared watches of one client."""
 
-    def __init__(self, calls: Calls, namespace: str) -> None:
-        self._calls, self._namespace = calls, namespace
+    def __init__(self, calls: Calls, namespace: str, reads: ReadQueue) -> None:
+        self._calls, self._namespace, self._reads = calls, namespace, reads
         self._shared: dict[str, _SharedWatch] = {}
         self._catch_ups = TimeSlicer(limits.CATCH_UPS, limits.START_S)
 
     async def follow(self, agent: str, prefix: str, after: Revision | None, put: Put) -> None:
         """Put each event of an agent, or of those with a prefix, that follows a revision, until there is an error."""
         check_text(agent=agent, prefix=prefix)
-        cursor = Cursor(after or await current_revision(self._calls, self._namespace))
+        cursor = Cursor(after or await self._revision())
         while True:
             with self._subscribed(agent, prefix) as (shared, subscription):
                 request = _request(self._namespace, agent, prefix)
@@ -54,10 +55,14 @@ class Watches:
                 changed.set()
 
         while True:
-            revision = await current_revision(self._calls, self._namespace)
+            revision = await self._revision()
             changed.set()
             with suppress(Compacted):
                 await self.follow("", prefix, revision, put)
+
+    async def _revision(self) -> Revision:
+        async with self._reads:
+            return await current_revision(self._calls, self._namespace)
 
     async def _catch_up(self, request: state_pb2.WatchRequest, cursor: Cursor, until: Revision, put: Put) -> None:
         """Put the events up to a revision. The node also checks the cursor and the right to read them."""

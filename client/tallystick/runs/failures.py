@@ -11,8 +11,8 @@ The same holds for an attempt at a step that calls steps.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
 
 from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick.errors import TallystickError
@@ -77,6 +77,13 @@ class Failures:
     def add(self, error: BaseException, notes: list[Note], *, is_waiting: bool) -> None:
         """Record the failure of a call."""
         self._raised.append(Failure(error, notes, is_waiting, self._calls))
+
+    def returned_together(self, outcomes: Iterable[object]) -> None:
+        """Record that the code gets these outcomes only now, so no call so far can depend on the errors among them."""
+        errors = {id(each) for each in outcomes}
+        for at, failure in enumerate(self._raised):
+            if id(failure.error) in errors:
+                self._raised[at] = replace(failure, calls_before=self._calls)
 
     def is_of_calls(self, error: BaseException) -> bool:
         """Return whether an error is the failure of a call, or a group of nothing else."""

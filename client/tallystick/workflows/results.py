@@ -47,6 +47,12 @@ async def results(runs: Sequence[RunHandle[Any]], *, return_exceptions: bool) ->
         finally:
             for task in tasks:
                 task.cancel()
+    outcomes = await _in_run(scope, runs, return_exceptions)
+    scope.failures.returned_together(outcomes)
+    return outcomes
+
+
+async def _in_run(scope: Scope, runs: Sequence[RunHandle[Any]], return_exceptions: bool) -> list[Any]:
     execution = current_execution()
     if execution is None or not all(execution.store.is_same(run.source[0]) for run in runs):
         return [await _outcome(run, (), return_exceptions) for run in runs]

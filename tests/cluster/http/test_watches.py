@@ -8,6 +8,7 @@ import pytest
 import tallystick
 from tallystick import ops
 from tallystick.http import limits
+from tallystick.http.read_queue import ReadQueue
 from tallystick.http.watches import Watches
 from tests.cluster.harness.cluster import Cluster
 from tests.support.http_api import events, http_client, refusal, served
@@ -53,7 +54,7 @@ async def test_streams_get_only_their_own_events_from_a_shared_watch(http, clien
 
 async def test_a_slow_reader_catches_up_from_the_node(client, monkeypatch):
     monkeypatch.setattr(limits, "UNSENT_BYTES", 1000)
-    watches, frames = Watches(client._calls, client.namespace), asyncio.Queue(1)
+    watches, frames = Watches(client._calls, client.namespace, ReadQueue()), asyncio.Queue(1)
     following = asyncio.create_task(watches.follow("a", "", None, frames.put))
     await frames.get()
     await count_up(client.agent("a"), 30, "x" * 300)

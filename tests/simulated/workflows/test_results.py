@@ -299,3 +299,25 @@ async def test_a_call_that_has_lost_a_race_keeps_no_child(cluster, client):
             await client.agent("child/0").delete()
         await has_happened("gave up", 2)
         await client.agent("child/0").delete()
+
+
+@tallystick.workflow
+async def raising_the_first(agent, reports):
+    outcomes = await agent.results(await started(agent, [(3, "bad"), (1, "bad"), (2, "bad")]), return_exceptions=True)
+    if reports:
+        await agent.update({"reported": True})
+    for each in outcomes:
+        if isinstance(each, Exception):
+            raise each
+
+
+@pytest.mark.parametrize(("reports", "retries"), [(False, [1, 1, 1]), (True, [1, 0, 0])])
+@simulated()
+async def test_a_retry_repeats_all_children_whose_errors_no_call_has_followed(cluster, client, reports, retries):
+    async with client.worker(raising_the_first, child):
+        run = await client.agent("lead").start(raising_the_first, reports)
+        await has_status(run, "failed")
+        happened.append("repaired")
+        await run.retry()
+        await has_status(run, "failed" if reports else "done")
+    assert [(await client.agent(f"child/{at}").get_run("r").info()).retries for at in range(3)] == retries

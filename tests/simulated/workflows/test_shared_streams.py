@@ -109,3 +109,18 @@ async def test_a_run_learns_of_a_pause_without_asking(cluster, client, called):
         async with client.agent("a").pause():
             assert await run.status() == "running"
         await run.result()
+
+
+@pytest.mark.slow
+@simulated(nodes=3)
+async def test_waits_and_pauses_leave_a_frozen_leader_with_the_calls(cluster, client):
+    async with client.worker(count), cluster.connect() as other:
+        run = await other.agent("a").start(count, 100)
+        reading = asyncio.ensure_future(output_of(run))
+        await has_happened(8)
+        await cluster.pause(await cluster.leader())
+        async with asyncio.timeout(6):
+            async with other.agent("a").pause():
+                assert await run.status() == "running"
+            await run.cancel(force=True)
+            assert (await reading)[-1] == ("end", "cancelled")
