@@ -39,6 +39,7 @@ def history(graph):
     ]
 
 
+@pytest.mark.long(keep=5)
 @KINDS
 @STATES
 @pytest.mark.parametrize(("durability", "most"), [("async", 1), ("exit", 1), ("sync", 7)])
@@ -156,6 +157,7 @@ def test_a_refused_run_starts_no_further_step(saver, new_saver, monkeypatch):
     assert other.get_state(thread()).values == {"log": ["other"]}
 
 
+@pytest.mark.long(keep=1)
 @STATES
 def test_two_savers_take_turns_with_forks_and_interrupts(new_saver, state):
     def play(*savers):

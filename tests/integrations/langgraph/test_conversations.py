@@ -33,6 +33,7 @@ async def client(endpoints, namespace):
         yield opened
 
 
+@pytest.mark.long
 def test_the_command_line_shows_messages_without_langgraph(saver, endpoints, namespace):
     def shown(*words):
         without = "import sys; sys.modules.update(langgraph=None, langchain_core=None, ormsgpack=None)"
@@ -105,6 +106,7 @@ def delta_chat(saver, snapshot_frequency):
     return chain(saver, TypedDict("Chat", {"messages": Annotated[list, channel]}), model=model)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("durability", ["async", "exit"])
 @pytest.mark.parametrize("snapshot_frequency", [5, 1000])
 async def test_a_delta_channel_has_the_messages_of_get_state(

@@ -58,6 +58,7 @@ def test_a_tenth_of_the_bytes_of_sqlite_after_200_turns(saver, blocking_client):
     assert 200 * 600 < log_bytes < sqlite_bytes / 30  # nodes also store their rows, and a copy of the state
 
 
+@pytest.mark.long
 def test_turn_2000_sends_and_serializes_as_much_as_turn_10(saver, new_saver, requests, monkeypatch):
     dumped, dump, cost = [], BaseMessage.model_dump, {}
     monkeypatch.setattr(BaseMessage, "model_dump", lambda self: dumped.append(self) or dump(self))

@@ -65,6 +65,7 @@ def wait_until_stored(saver, text):
         time.sleep(0.02)
 
 
+@pytest.mark.long
 def test_one_changed_line_survives_the_death_of_the_program_and_of_each_node(
     cluster, endpoints, namespace, saver, tmp_path
 ):

@@ -68,6 +68,7 @@ def test_a_refund_that_one_approves_and_one_rejects(new_saver, monkeypatch):
     assert [each.content for each in graph.get_state(thread()).values["messages"][2:]] == ["paid", "approve"]
 
 
+@pytest.mark.long
 def test_messages_and_files_outlast_retention(saver, new_saver, blocking_client):
     chat = agent(saver, itertools.repeat("noted"))
     for _ in range(30):

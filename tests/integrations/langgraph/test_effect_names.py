@@ -149,6 +149,7 @@ class DeltaMessages(TypedDict):
     messages: Annotated[list, DeltaChannel(add_all)]
 
 
+@pytest.mark.long(keep=2)
 @needs_ids
 @pytest.mark.parametrize("shape", ["plain", "delta", "subgraph", "send"])
 def test_a_tool_call_that_had_not_begun_may_come_first_in_a_replay(new_saver, bank, shape):

@@ -67,6 +67,7 @@ AROUND = {
 }
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_nested", [False, True], ids=["graph", "nested"])
 @pytest.mark.parametrize("shape", AROUND)
@@ -79,6 +80,7 @@ def test_a_retry_around_a_subgraph_or_task_warns_before_it_repeats_the_effect(sa
     assert (bank, warned) == ([7, 7], [False, True])
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("shape", ["subgraph", "task", "subgraph in task", "task in subgraph"])
 def test_a_run_that_fails_and_is_continued_keeps_its_nested_effect(new_saver, bank, caplog, shape):

@@ -120,6 +120,7 @@ def functional_api(saver, run):
     return main, [*(run(main, given, thread()) for given in (1, Command(resume="a"), 2, Command(resume="b"))), calls]
 
 
+@pytest.mark.long(keep=7)
 @pytest.mark.parametrize("durability", ["async", "exit"])
 @pytest.mark.parametrize(
     "scenario",
@@ -205,6 +206,7 @@ def test_a_value_of_3_mb(saver, new_saver):
     assert list(again.get_state_history(thread()))[-2].tasks[0].result == {"log": [large]}
 
 
+@pytest.mark.long
 def test_500_channels(saver, new_saver):
     state = TypedDict("Wide", {f"c/{n}~": str for n in range(500)})
     values = {name: name * 300 for name in state.__annotations__}

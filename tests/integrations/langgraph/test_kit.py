@@ -48,6 +48,7 @@ def test_sqlite_fails_only_with_two_writers(tmp_path):
     )
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize(
     ("kind", "scenario", "seen"),
     [
@@ -88,6 +89,7 @@ def test_a_run_that_hangs_is_ended(check):
     assert (result.outcome, result.detail) == ("failed", "the run did not end within 3 s after the server was back")
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("kind", "scenario", "pause_s", "seen"),
     [
@@ -149,6 +151,7 @@ def test_wrong_arguments_are_refused():
         Server(cut_off=print)
 
 
+@pytest.mark.long
 def test_the_rest_of_the_test_kit_needs_no_langgraph():
     program = "import sys; sys.modules['langgraph'] = None; from tallystick.testing import *; print('imported');"
     command = [sys.executable, "-c", program + "import tallystick.testing.savers"]
