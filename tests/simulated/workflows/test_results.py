@@ -321,3 +321,10 @@ async def test_a_retry_repeats_all_children_whose_errors_no_call_has_followed(cl
         await run.retry()
         await has_status(run, "failed" if reports else "done")
     assert [(await client.agent(f"child/{at}").get_run("r").info()).retries for at in range(3)] == retries
+
+
+@simulated()
+async def test_children_that_end_before_the_parent_is_suspended_count_too(cluster, client):
+    async with client.worker(lead, child):
+        run = await client.agent("lead").start(lead, [(0.5, 0), (1, 1), (5, 2)])
+        assert await run.result(timeout_s=20) == 3
