@@ -141,9 +141,9 @@ class BranchServicer(calls.StoreServicer, branch_pb2_grpc.BranchServiceServicer)
             expected_seq=request.expected_seq if request.HasField("expected_seq") else None,
             actor=calls.actor(context, request.actor),
         )
-        done = await self._log.submit(
-            with_key(command, request.idempotency_key), timeout_s, CopyResult, what="copying an agent"
-        )
+        command = with_key(command, request.idempotency_key)  # An upgrade must not change the fingerprint of a retry.
+        command = replace(command, counts_as_use=self._log.version >= Since.IDLE_AGENTS)
+        done = await self._log.submit(command, timeout_s, CopyResult, what="copying an agent")
         return branch_pb2.CopyAgentResponse(
             header=self._headers.make(), revision=messages.revision(done.position), replayed=done.replayed
         )

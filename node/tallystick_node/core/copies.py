@@ -33,7 +33,10 @@ EventT = TypeVar("EventT", bound=MutationEvent | CheckpointEvent)
 
 @dataclass(frozen=True, slots=True)
 class CopyAgent:
-    """Copy the log `target` to the new agent `name` of the same namespace. `expected_seq` is that of the source."""
+    """Copy the log `target` to the new agent `name` of the same namespace. `expected_seq` is that of the source.
+
+    With `counts_as_use`, the new log has the time of the command, so that it isn't deleted as idle.
+    """
 
     time_unix_ms: int
     target: Target
@@ -41,6 +44,7 @@ class CopyAgent:
     idempotency: Idempotency | None = None
     expected_seq: int | None = None
     actor: str = ""
+    counts_as_use: bool = False
 
     def check(self) -> None:
         checks.check_actor(self.actor)
@@ -196,8 +200,9 @@ def _write(
     tables.copies.add_history(copy, history)
     anchor_seq = states[-1].point.seq if states else 0
     is_at_anchor = not history or history[-1].seq < anchor_seq
+    written_unix_ms = states[-1].point.time_unix_ms if is_at_anchor else history[-1].time_unix_ms
     copy = copy._replace(
-        time_unix_ms=states[-1].point.time_unix_ms if is_at_anchor else history[-1].time_unix_ms,
+        time_unix_ms=max(written_unix_ms, command.time_unix_ms) if command.counts_as_use else written_unix_ms,
         position=tables.position,
         checkpoint=content.checkpoints[-1].name if content.checkpoints else "",
         log_bytes=sum([len(mutation.raw) for mutation in content.mutations]),

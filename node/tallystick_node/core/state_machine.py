@@ -129,7 +129,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
             for_run=Since.RUN_LIFECYCLE,
         ),
         _command(checkpoint_deletions.DeleteCheckpoints, checkpoint_deletions.delete_checkpoints, Since.REMOVALS),
-        _command(copies.CopyAgent, copies.copy_agent, Since.COPIES),
+        _command(copies.CopyAgent, copies.copy_agent, Since.COPIES, counts_as_use=Since.IDLE_AGENTS),
         _command(erasures.EraseAgent, erasures.erase_agent, Since.ERASURE, keeps_keys=Since.ERASED_KEYS),
         _command(access.SetAccess, access.set_access, Since.ACCESS_RULES),
         _command(leases.AcquireLease, leases.acquire_lease, seen_epoch=Since.DONE_LEASES),

@@ -141,3 +141,13 @@ async def test_a_recent_answer_keeps_the_agent_that_asked(cluster, client, says)
     await cluster.sleep(21)
     await client.answer("q", "yes")
     assert records(await says(cluster, *DELETE, "--yes", "--json")) == [{"deleted": 0, "kept": {"recent use": 1}}]
+
+
+@simulated()
+async def test_a_new_copy_of_an_idle_agent_is_not_idle(cluster, client, says):
+    await write_to(client, "c/template")
+    await cluster.sleep(21)
+    copy = await client.agent("c/template").copy_to("c/copy")
+    assert (await copy.read()).time == (await copy.read()).time == (await client.agent("c/template").read()).time
+    await says(cluster, *DELETE, "--yes")
+    assert await names_in(client) == {"c/copy"}

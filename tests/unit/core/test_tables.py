@@ -28,7 +28,7 @@ VERSIONS = {
     "CompactLog": (1, 3),
     "DeleteAgents": (3, 8),
     "DeleteCheckpoints": (3, 3),
-    "CopyAgent": (3, 3),
+    "CopyAgent": (3, 8),
     "SetAccess": (3, 3),
     "EraseAgent": (4, 5),
     "SuspendRun": (7, 8),

@@ -102,7 +102,7 @@ SAMPLES = [
         idle_before_unix_ms=5,
     ),
     DeleteCheckpoints(7, LOG, ("c2", "c1"), True, KEY, 2, 3, "me"),
-    CopyAgent(7, LOG, "copy", KEY, 2, "me"),
+    CopyAgent(7, LOG, "copy", KEY, 2, "me", counts_as_use=True),
     EraseAgent(7, LOG, "q/a/", KEY, 2, "me", True),
     SetAccess(7, b"{}", 2, "me", KEY),
     AcquireLease(7, LOG, "holder", 1000, "me", 2),
@@ -230,6 +230,8 @@ def fingerprints(command):
     command = replace(command, idempotency=None) if hasattr(command, "idempotency") else command
     if isinstance(command, DeleteAgents):  # The recorded fingerprint is that of a release without this field.
         command = replace(command, idle_before_unix_ms=0)
+    if isinstance(command, CopyAgent):  # The node sets this field after it has made the fingerprint.
+        command = replace(command, counts_as_use=False)
     match command:
         case Append() | Checkpoint() | DeleteAgent() | BeginStep() | EndStep() | BeginTurn() | EndTurn():
             return [fingerprint(command), encode_request(command, "key")]

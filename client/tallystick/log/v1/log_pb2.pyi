@@ -1971,10 +1971,13 @@ class CopyAgent(_message.Message):
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
     EXPECTED_SEQ_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    COUNTS_AS_USE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """name of the new agent"""
     expected_seq: _builtins.int
     actor: _builtins.str
+    counts_as_use: _builtins.bool
+    """the copy is not idle, however old its mutations are. Needs version 8"""
     @_builtins.property
     def target(self) -> Global___Target:
         """the source"""
@@ -1989,10 +1992,11 @@ class CopyAgent(_message.Message):
         idempotency: Global___Idempotency | None = ...,
         expected_seq: _builtins.int | None = ...,
         actor: _builtins.str = ...,
+        counts_as_use: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "name", b"name", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "counts_as_use", b"counts_as_use", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "name", b"name", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015

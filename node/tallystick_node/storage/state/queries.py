@@ -291,8 +291,9 @@ class StateQueries:
             raise checks.compacted(oldest)
         checkpoint = newest_checkpoint(self._sql, line, seq) if log.checkpoint else None
         if seq == log.seq:
-            self._tables.heads.put(log, CachedHead(checkpoint, oldest))
-            return StateRead(seq, b"", log.hash, self._head_time(line), checkpoint, oldest)
+            if (time_unix_ms := self._head_time(line)) == log.time_unix_ms:  # A cached head has the record's time.
+                self._tables.heads.put(log, CachedHead(checkpoint, oldest))
+            return StateRead(seq, b"", log.hash, time_unix_ms, checkpoint, oldest)
         point = point_at(self._sql, line, seq)
         return StateRead(seq, b"", point.hash, point.time_unix_ms, checkpoint, oldest)
 

@@ -78,10 +78,11 @@ def rebuild(
 def rebuild_short(sql: SqliteConnection, log: LogRecord) -> RebuiltState | None:
     """Return the state at the head of a log that has no snapshot, or None if its first mutations were removed.
 
-    This saves the search for a snapshot or a retained state. Raises as `rebuild`.
+    This saves the search for a snapshot or a retained state. Its callers take the time of the head from the log's
+    record, so it also returns None for a new copy, whose record has a later time. Raises as `rebuild`.
     """
     rows = sql.rows(MUTATIONS, (log.number, 0, log.seq))
-    if not rows or rows[0][0] != 1:
+    if not rows or rows[0][0] != 1 or (rows[-1][1] != log.time_unix_ms and not log.checkpoint):
         return None
     document = EditableState.empty()
     chained, replayed = _replay_rows(sql, log.number, (0, log.seq), rows, document, NO_HASH)
