@@ -11,6 +11,7 @@ from tallystick_node.console.paths import overview_path, runs_path
 from tests.console.harness import HOSTILE, Console, Tab
 from tests.console.test_actions import button
 from tests.console.test_runs_page import region
+from tests.wait import until_sync
 
 
 @tallystick.workflow
@@ -118,3 +119,17 @@ def test_the_decisions_about_held_runs_neither_count_as_questions_nor_hide_them(
     page = tab.open(overview_path(client.namespace))
     expect(tile(page, "Questions")).to_contain_text("Questions1the oldest")
     expect(region(page, "Open questions").get_by_text("Sure?")).to_have_count(11)
+
+
+@pytest.mark.long
+def test_a_retry_continues_after_its_page_was_left(tab, client):
+    with client.worker(complain):
+        for number in range(200):
+            client.agent(f"a{number}").start(complain, "late")
+        until_sync(lambda: len(list(client.runs(status="failed"))) == 200)
+    page = tab.open(overview_path(client.namespace))
+    tile(page, "Failed").click()
+    button(region(page, "Failures by error"), "Retry 200").click()
+    button(page.get_by_role("dialog"), "Retry").click()
+    page.go_back()
+    until_sync(lambda: not list(client.runs(status="failed")))

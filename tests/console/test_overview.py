@@ -177,6 +177,7 @@ def test_with_few_rights_each_part_shows_what_it_may_and_recovers_after_an_outag
             expect(tile(page, "Waiting")).to_have_text(re.compile("^1Waiting"))
             expect(part(page, "Open questions").get_by_role("link")).to_have_text(["ann/mail"])
             expect(part(page, "Nodes").get_by_role("alert")).to_contain_text("tallystick access grant ann status")
+            expect(page.get_by_text("To see the usage, you need the right")).to_be_attached()
             assert "hidden" not in page.inner_text("body")
             tab.screenshots("overview-few-rights")
 

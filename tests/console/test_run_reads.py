@@ -200,6 +200,8 @@ def test_searches_and_the_backlog_keep_to_their_filters_and_to_the_readable_agen
 def test_errors_that_differ_only_in_numbers_and_ids_are_of_one_kind():
     assert kind_of("S3Error: request req_8f-ab took 12 s\nmore") == "S3Error: request # took # s"
     assert kind_of("APIError: Error code: 429 for order 401") == "APIError: Error code: 429 for order #"
+    assert kind_of("Busy: used 1,200, wait 1.2s.") == kind_of("Busy: used 900, wait 340ms.")
+    assert kind_of("OSError: \ndisk full\nmore") == "OSError: disk full"
     assert kind_of("KeyError: 'a'") != kind_of("KeyError: 'b'")
 
 

@@ -47,6 +47,8 @@ class Failures:
         self.has_ended = False
         self.was_interrupted = False
         """The time limit of its step has cancelled the code, so the `TimeoutError` is not its own."""
+        self.on_their_way: dict[str, Note] = {}
+        """By name, the stored failures that wait for their turn to be raised in this replay."""
         self._raised: list[Failure] = []
         self._calls = 0
         self._last_calls: dict[int, tuple[BaseException | None, int, str]] = {}

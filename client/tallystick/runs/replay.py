@@ -318,6 +318,8 @@ class Replay:
                     await self.permits.take_for_blocks(call)
                 call.began = scope.order.now()
                 return
+            if call.failure is not None and not call.contestants and not call.is_question:
+                scope.failures.on_their_way[call.failure.name] = call.failure
             if not call.caller.is_thread:
                 await scope.order.wait(call.outcome_seq or (call.found.ended_seq if call.found else 0))
             await _before_outcome(call)
@@ -617,8 +619,14 @@ class Replay:
         if is_waiting:
             scope.open_questions[call.digest, call.caller.made_for] = call.count
         mark_final(error)
+        scope.failures.on_their_way.pop(failure.name, None)
         scope.failures.add(error, [failure, *call.to_forget, *([] if wait is None else [wait])], is_waiting=is_waiting)
         return error
+
+    def unseen_failures(self, scope: Scope) -> list[Note]:
+        """Return the stored failures that this replay has ended too early to raise, unless a call has followed them."""
+        last = max((each.seq for each in (*self.stored.by_name.values(), *self.stored.lasting.values())), default=0)
+        return [note for note in scope.failures.on_their_way.values() if note.seq > last]
 
     def to_try_again(self, scope: Scope, error: BaseException) -> list[Note]:
         """Return the notes to forget after an error has ended an execution or an attempt. `failures.py` says which."""

@@ -95,6 +95,20 @@ def _stored_error(error: BaseException, depth: int) -> dict[str, Any]:
     return stored
 
 
+def stored_error_text(stored: object) -> str:
+    """Return the class and the message of a stored error, even if this process lacks the class; or "" for other JSON.
+
+    The message of a group doesn't say what went wrong, so the texts of its members follow it.
+    """
+    match stored:
+        case {"classes": [[_, str(kind)], *_], "message": message, **rest}:
+            text = f"{kind.rpartition('.')[2]}: {message}"
+            if isinstance(members := rest.get("members"), list):
+                return _clipped(f"{text}: {'; '.join(sorted(set(map(stored_error_text, members))))}")
+            return text
+    return ""
+
+
 def rebuilt_error(stored: dict[str, Any], note: str = "") -> Exception:
     """Return an exception that behaves like the one that ended a call or a run. This succeeds for every stored error.
 

@@ -404,6 +404,7 @@ class Execution:
             cleaned_up_while_waiting(cleanup)
         failures = scope.failures.that_ended(self.cancellation.as_raised(error))
         ending = [note for failure in failures for note in failure.notes]
+        ending += self._replay.unseen_failures(scope) if failures else []
         errors = [*scope.failures.chain(error), *(failure.error for failure in failures)]
         ending += [note for claim in self.claims for note in claim.forgotten_after(errors)]
         forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)

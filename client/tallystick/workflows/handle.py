@@ -118,8 +118,7 @@ class RunHandle(Generic[ResultT]):
         info = replace(info, warnings=(*await self._store.warnings(run), *budget_warnings(run)))
         info = replace(info, arguments=without_details(await self._store.load(run.arguments)))
         if info.status is RunStatus.FAILED:
-            error = await self._store.error(run)
-            return replace(info, error=f"{type(error).__name__}: {error}")
+            return replace(info, error=await self._store.error_text(run))
         return replace(info, result=await self._store.load(run.result)) if info.status is RunStatus.DONE else info
 
     async def cancel(self, *, force: bool = False, descendants: bool = False) -> None:

@@ -30,7 +30,7 @@ from tallystick.runs.large_results import LargeResults
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.questions import Questions
 from tallystick.runs.retry import mark_final
-from tallystick.runs.stored_errors import rebuilt_error
+from tallystick.runs.stored_errors import rebuilt_error, stored_error_text
 from tallystick.secrets.escaping import as_written, may_have_references
 from tallystick.v1 import common_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments, without_details
@@ -341,6 +341,11 @@ class WorkflowStore:
             "step in between. Find out what ends them, and then call retry()"
         )
 
+    async def error_text(self, run: workflow_pb2.RunInfo) -> str:
+        """Return `RunInfo.error` for a run that has failed."""
+        stored = cast("dict[str, Any]", await self.load(run.result))
+        return stored_error_text(stored["error"]) if "error" in stored else f"WorkersLost: {await self.error(run)}"
+
     async def warnings(self, run: workflow_pb2.RunInfo) -> tuple[str, ...]:
         """Return the different warnings that the replays of a run have stored."""
         steps, prefix = self.calls.client.agent(run.agent).steps, f"{steps_name(run.token)}:{NOTE}{DIVERGED}:"
@@ -377,8 +382,7 @@ class WorkflowStore:
         async for run in self.get_many([(each.agent, each.id) for each in runs if each.status == failed]):
             if run is not None and run.status == failed:
                 try:
-                    error = await self.error(run)
-                    texts[run.number] = f"{type(error).__name__}: {error}"
+                    texts[run.number] = await self.error_text(run)
                 except Refused as refusal:  # A large error is a payload, which the caller may have no right to read.
                     texts[run.number] = f"its error cannot be read: {refusal}"
         return texts

@@ -140,7 +140,8 @@ class Fleet:
     async def _read_usage(self) -> None:
         view, began_s = self._view, time.monotonic()
         if "*" not in await view.patterns("read"):
-            self._usage_card.visible = False
+            self._show_usage(pb.GetUsageResponse())
+            self._usage_note.text = "To see the usage, you need the right to read all agents."
         elif began_s >= self._usage_due_s:
             request = pb.GetUsageRequest(namespace=view.namespace, period_ms=_DAY_MS)
             with unless_too_old():

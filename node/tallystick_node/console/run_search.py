@@ -19,7 +19,9 @@ from tallystick_node.console.rights import narrowed
 from tallystick_node.console.workflows import Listing, error_text, prefix_and_agent, store_of
 
 _UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
-_WORD: Final = re.compile(r"((?:code|status|status_code|error|HTTP)\W{1,3}[45]\d\d\b|^ [45]\d\d\b)|[\w-]+", re.I)
+_WORD: Final = re.compile(
+    r"((?:code|status|status_code|error|HTTP)\W{1,3}[45]\d\d\b|^ [45]\d\d\b)|(?:[\w-]|(?<=\d)[.,](?=\d))+", re.I
+)
 """Matches the parts of a message. The first group is an HTTP status, which separates different causes."""
 _READY: Final = "ready"
 STATUSES: Final = (*map(str, RunStatus), "held", _READY)
@@ -97,7 +99,8 @@ def parse_time(text: str) -> datetime | timedelta | None:
 
 def kind_of(error: str) -> str:
     """Return what the errors of a group share: the class, and the first line with `#` for each word with a digit."""
-    name, colon, message = error.partition("\n")[0].partition(":")
+    name, colon, message = error.partition(":")
+    message = " " + message.lstrip().partition("\n")[0]
     masked = _WORD.sub(lambda word: word[1] or ("#" if any(map(str.isdigit, word[0])) else word[0]), message)
     return (name + colon + masked)[: limits.LINE_CHARS].strip()
 

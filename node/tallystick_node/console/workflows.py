@@ -14,6 +14,7 @@ from typing import Any, Final, cast
 from tallystick import JSON, Client, RunInfo, RunStatus
 from tallystick._model.json import decode
 from tallystick.runs.large_results import payload_reference
+from tallystick.runs.stored_errors import stored_error_text
 from tallystick.secrets.escaping import as_written
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore
@@ -78,8 +79,8 @@ async def read_details(client: Client, agent: str, run_id: str) -> Details:
 def error_text(run: workflow_pb2.RunInfo) -> str:
     """Return the start of the error of a failed run."""
     match outcome := as_written(run.result):
-        case {"error": {"classes": [[_, kind], *_], "message": message}}:
-            return formats.visible(f"{kind!s}: {message!s}")
+        case {"error": error} if text := stored_error_text(error):
+            return formats.visible(text)
         case {"lost_workers": int(lost)}:
             return f"It lost {formats.count(lost, 'worker')} without completing a step."
     return value_text(outcome)

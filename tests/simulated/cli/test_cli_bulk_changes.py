@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -62,3 +64,65 @@ async def test_the_child_of_an_open_parent_is_left_out(cluster, client, says):
         await client.agent("parent").start(dispatch_and_wait)
         await cluster.sleep(5)
     assert "Left out 1 run" in (await says(cluster, "run", "retry", "--since", "1h", "--yes")).err
+
+
+@tallystick.workflow
+async def overload(agent, is_grouped):
+    error = type("RateLimitError", (Exception,), {"__module__": "only_in_workers"})("slow down")
+    raise ExceptionGroup("tasks", [error]) if is_grouped else error
+
+
+@simulated()
+async def test_an_error_is_found_by_a_class_that_only_the_worker_has(cluster, client, says):
+    async with client.worker(overload, by_express):
+        for call in ((by_express,), (overload, True), (overload, False)):
+            await has_status(run := await client.agent("a").start(*call), "failed")
+    text = "RateLimitError: slow down"
+    assert (await run.info()).error == text
+    listed = test_cli_workflows.records(await says(cluster, "run", "list", "--json"))
+    assert [each["error"] for each in listed[:2]] == [text, f"ExceptionGroup: tasks (1 sub-exception): {text}"]
+    assert "Changed 2 of 2" in (await says(cluster, "run", "retry", "--error", "RateLimitError", "--yes")).out
+
+
+world = SimpleNamespace()
+
+
+@tallystick.step(attempts=1)
+async def ship(number):
+    await asyncio.sleep(number / 10)
+    if not world.is_fixed:
+        raise ConnectionError
+    return "express"
+
+
+@tallystick.workflow
+async def send_both(agent, has_fallback):
+    async def second():
+        try:
+            return await ship(2)
+        except ConnectionError:
+            if not has_fallback:
+                raise
+            await agent.record("posted")
+            return "post"
+
+    try:
+        return await asyncio.gather(ship(1), second())
+    finally:
+        if not world.has_waited:
+            await asyncio.Event().wait()  # The worker stops before the run can end.
+
+
+@pytest.mark.parametrize("has_fallback", [False, True])
+@simulated()
+async def test_a_retry_forgets_the_unhandled_errors_that_a_replay_did_not_get_to(cluster, client, has_fallback):
+    world.has_waited, world.is_fixed = False, False
+    async with client.worker(send_both, grace_s=0):
+        run = await client.agent("a").start(send_both, has_fallback)
+        await cluster.sleep(1)
+    world.has_waited = True
+    async with client.worker(send_both):
+        await has_status(run, "failed")
+        world.is_fixed = True
+        await run.retry()
+        assert await run.result() == ["express", "post" if has_fallback else "express"]

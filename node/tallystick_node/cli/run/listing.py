@@ -52,12 +52,12 @@ def list_runs(connection: Connection, selection: Selection, limit: int) -> None:
 
 async def _list(connection: Connection, selection: Selection, limit: int) -> None:
     rows, count = [], 0
-    async with connection.open() as client, aclosing(selection.runs(client, errors=not connection.as_json)) as runs:
+    async with connection.open() as client, aclosing(selection.runs(client, errors=True)) as runs:
         async for run in runs:
             if (count := count + 1) > limit:
                 break
             if connection.as_json:
-                write_json(json_records.run(run), indent=False)
+                write_json({**json_records.run(run), "error": run.error or None}, indent=False)
             else:
                 rows.append(_row(run))
     if not connection.as_json:

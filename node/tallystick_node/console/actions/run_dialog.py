@@ -6,7 +6,10 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from nicegui import background_tasks
+
 from tallystick import Agent, Refused, RunInfo
+from tallystick._util.shield import shield
 from tallystick.workflows.bulk_retry import without_children
 from tallystick_node.console import formats
 from tallystick_node.console.actions.dialog import ActionDialog, name_of
@@ -57,7 +60,8 @@ async def retry_all(runs: Sequence[RunInfo], on_done: Callable[[], object], dial
                 refusals.append(f"Run {run.id} of {run.agent} was skipped: {error.message}")
             left.pop()
 
-    await dialog.ask({"Retry": write})
+    # Leaving the page cancels the dialog, which must not stop the retries halfway.
+    await dialog.ask({"Retry": lambda: shield(background_tasks.create(write(), handle_exceptions=False))})
     on_done()
     outcome = f"Queued {formats.count(len(runs) - len(refusals) - len(spared), 'run')} again."
     if refusals:
