@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tallystick import ops, workflow
+from tallystick._model.owned_names import pause_request
 from tallystick.integrations._connection import Connection
 from tallystick_node.api import teams
 from tallystick_node.cli.agent import idle
@@ -151,3 +152,11 @@ async def test_a_new_copy_of_an_idle_agent_is_not_idle(cluster, client, says):
     assert (await copy.read()).time == (await copy.read()).time == (await client.agent("c/template").read()).time
     await says(cluster, *DELETE, "--yes")
     assert await names_in(client) == {"c/copy"}
+
+
+@simulated()
+async def test_an_agent_stays_while_someone_asks_to_pause_it(cluster, client, says):
+    await write_to(client, "c/1")
+    await cluster.sleep(21)
+    async with client.agent(pause_request("c/1", "main")).lease():
+        assert records(await says(cluster, *DELETE, "--yes", "--json")) == [{"deleted": 0, "kept": {"a lease": 1}}]
