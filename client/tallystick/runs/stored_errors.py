@@ -98,7 +98,7 @@ def _stored_error(error: BaseException, depth: int) -> dict[str, Any]:
 def stored_error_text(stored: object) -> str:
     """Return the class and the message of a stored error, even if this process lacks the class; or "" for other JSON.
 
-    The message of a group doesn't say what went wrong, so the texts of its members follow it.
+    The message of a group names no cause, so the texts of its members follow it.
     """
     match stored:
         case {"classes": [[_, str(kind)], *_], "message": message, **rest}:
