@@ -7,6 +7,7 @@ from tallystick.testing.savers import Outcome, check_saver
 from tests.bench.savers import subjects
 
 
+@pytest.mark.long
 def test_a_folder(tmp_path):
     open_saver, server = subjects.on_folder(tmp_path / "store")
     with tallystick.sync.connect(tmp_path / "store") as client:  # so that the scenarios share a node, which saves time

@@ -27,6 +27,7 @@ def contents(store, times=True):
     }
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 def test_items_of_a_database_move_with_their_times_and_times_to_live(kind, make_store, clock, tmp_path):
     if kind == "postgres" and postgres.programs() is None:

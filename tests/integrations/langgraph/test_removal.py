@@ -35,6 +35,7 @@ def test_a_deleted_thread_leaves_nothing_and_takes_one_command(saver, blocking_c
     assert (list(blocking_client.agents()), list(blocking_client.questions())) == ([], [])
 
 
+@pytest.mark.long
 def test_a_thread_with_more_subgraphs_than_a_transaction_deletes(saver, blocking_client):
     put(saver, thread(), {})
     for start in range(0, 1000, 100):
@@ -76,6 +77,7 @@ def test_pruning_releases_the_payloads_of_old_values(saver, blocking_client):
     assert [each.references for each in blocking_client.payloads.list()] == [0]
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("durability", ["async", "exit"])
 @pytest.mark.parametrize("snapshot_frequency", [5, 1000])
 def test_pruning_keeps_the_ancestors_of_a_delta_channel(saver, snapshot_frequency, durability):
@@ -103,6 +105,7 @@ def test_pruning_removes_a_fork_among_the_ancestors_of_a_delta_channel(saver, bl
     assert history == {"log": {"seed": ["seed"], "writes": [("task", "log", ["delta"])]}}
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("position", range(3))
 def test_a_run_is_removed_with_its_data(saver, blocking_client, position):
     graph = notes(saver)

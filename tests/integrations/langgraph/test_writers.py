@@ -157,6 +157,7 @@ def test_the_first_write_counts_and_the_last_error(saver):
     assert saver.get_tuple(config).pending_writes == expected
 
 
+@pytest.mark.long
 def test_more_pending_writes_than_a_state_holds(saver):
     config, value = put(saver, thread(), {}), b"\xff" * 190_000
     for n in range(68):

@@ -204,6 +204,7 @@ async def test_a_save_of_a_long_conversation_costs_as_much_as_an_early_one(store
     assert await turn() == pytest.approx(early, abs=64)
 
 
+@pytest.mark.long
 async def test_20000_messages_are_saved_at_once(store):
     await saved(store, *map(str, range(20_000)))
     assert texts(await store.load("c", limit=1)) == ["19999"]
