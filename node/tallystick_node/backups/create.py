@@ -15,7 +15,7 @@ import itertools
 import logging
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -57,6 +57,7 @@ class Sources:
         fetch_edits: fetches edits of documents that only other nodes have, within a timeout in seconds.
         size_bytes: returns the approximate size of state and documents on disk.
         data_key: the key that the copies get; None if they are plain.
+        hold_run_edits: keeps workflows from finishing edits of contexts between the two copies.
     """
 
     copies: SnapshotCopies
@@ -65,6 +66,7 @@ class Sources:
     fetch_edits: Callable[[float], Awaitable[None]]
     size_bytes: Callable[[], int]
     data_key: DataKey | None = None
+    hold_run_edits: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
 
 
 class Backups:
@@ -106,9 +108,12 @@ class Backups:
         self._check_space()
         files: dict[str, Path] = {}
         try:
-            async with asyncio.timeout(BACKUP_COPY_S) as limit:
+            async with asyncio.timeout(BACKUP_COPY_S) as limit, AsyncExitStack() as held:
                 if with_documents and self._config.contexts:
+                    await held.enter_async_context(self._sources.hold_run_edits())
                     files[file.DOCUMENTS_NAME] = await self._copy_documents()
+                    # A run would make an edit again if the documents had it and the state didn't know of it.
+                    await self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
                 elif with_documents and self._sources.has_contexts():
                     message = (
                         f"node {self._config.node_id} stores no documents, but the cluster has some: use another node"
@@ -116,6 +121,7 @@ class Backups:
                     raise Unavailable(message, reason=Reason.BEHIND)
                 async with self._sources.copies.open(0) as state:
                     limit.reschedule(None)
+                    await held.aclose()
                     files[file.STATE_NAME] = state.path
                     if check and self.is_encrypted:
                         await self._check(files)

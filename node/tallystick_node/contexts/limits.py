@@ -122,3 +122,6 @@ WORKER_REQUESTS: Final = 2000
 
 WORKER_BYTES: Final = 32 * 1024 * 1024
 """Size of all requests waiting for the document worker."""
+
+BACKUP_HOLD_S: Final = 10.0
+"""Workflows' reads and edits of contexts wait this long for a backup whose node has gone silent."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
@@ -17,6 +18,7 @@ from tallystick_node.contexts.documents.sql_schema import FOLDER_NAME
 from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.interfaces import Documents, OnEarly, WorkerStatus
+from tallystick_node.contexts.replication.backup_holds import holding
 from tallystick_node.contexts.replication.exchange import ContextExchange, fetch_edits
 from tallystick_node.contexts.replication.outgoing_stream import LinkDependencies
 from tallystick_node.contexts.services.awaited_values import AwaitedValues
@@ -116,7 +118,14 @@ class ContextRuntime:
         )
         self.maintenance = ContextMaintenance(self.exchange, cluster.version)
         self.run_edits = RunEditService(
-            registry, self.merged, self.hub, self.exchange.compare, self.exchange.fetch_edits, voters, cluster.version
+            registry,
+            self.merged,
+            self.hub,
+            self.exchange.compare,
+            self.exchange.fetch_edits,
+            voters,
+            cluster.version,
+            self.exchange.backup_holds.wait,
         )
         self.awaited = AwaitedValues(registry, self.merged, self.hub, self.run_edits)
         self._seals = StaleSealTask(registry, node_id=node_id, leads=cluster.leads, clock=host.clock)
@@ -154,6 +163,10 @@ class ContextRuntime:
                 await users.run()
             finally:
                 await self.hub.close()
+
+    def hold_run_edits(self) -> AbstractAsyncContextManager[None]:
+        """Within the block, no workflow finishes a read or an edit of a context."""
+        return holding(self.exchange.compare, self.hub.node_id, {self.hub.node_id, *self._voters()})
 
     async def fetch_edits(self, within_s: float) -> None:
         """Fetch the edits that other voters have and this node lacks. Raises as `replication.fetching.fetch_edits`."""

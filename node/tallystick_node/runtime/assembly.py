@@ -369,6 +369,7 @@ class NodeParts:
             fetch_edits=contexts.fetch_edits,
             size_bytes=lambda: database.size_bytes + (documents.stat().st_size if documents.exists() else 0),
             data_key=self._data_key,
+            hold_run_edits=contexts.hold_run_edits,
         )
         return Backups(self._config, self._host, self._log, sources, self.time.unix_ms)
 

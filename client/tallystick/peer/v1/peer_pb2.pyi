@@ -1109,6 +1109,8 @@ class CompareContextsRequest(_message.Message):
     GUID_FIELD_NUMBER: _builtins.int
     AFTER_GUID_FIELD_NUMBER: _builtins.int
     SKIPS_CONTENT_FIELD_NUMBER: _builtins.int
+    BACKUP_NODE_ID_FIELD_NUMBER: _builtins.int
+    HAS_COPIED_FIELD_NUMBER: _builtins.int
     list: _builtins.bool
     """list the documents under the prefixes instead of range digests"""
     guid: _builtins.bytes
@@ -1117,6 +1119,10 @@ class CompareContextsRequest(_message.Message):
     """with `list`: the last document of the previous page"""
     skips_content: _builtins.bool
     """with `guid`: no content digest, and a cheaper `digest` of another kind"""
+    backup_node_id: _builtins.str
+    """If set, nothing is compared. This member is making a backup, so answers to ReadForRun and EditForRun must wait."""
+    has_copied: _builtins.bool
+    """with `backup_node_id`: the answers need not wait any longer"""
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Prefixes of the SHA-256 of a guid: at most 3 nibbles, one byte (0 to 15) each. An empty prefix matches all."""
@@ -1129,10 +1135,12 @@ class CompareContextsRequest(_message.Message):
         guid: _builtins.bytes = ...,
         after_guid: _builtins.bytes = ...,
         skips_content: _builtins.bool = ...,
+        backup_node_id: _builtins.str = ...,
+        has_copied: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_guid", b"after_guid", "guid", b"guid", "list", b"list", "prefixes", b"prefixes", "skips_content", b"skips_content"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_guid", b"after_guid", "backup_node_id", b"backup_node_id", "guid", b"guid", "has_copied", b"has_copied", "list", b"list", "prefixes", b"prefixes", "skips_content", b"skips_content"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,6 +25,7 @@ from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import LocalEdit
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.anti_entropy import AntiEntropy, Comparer
+from tallystick_node.contexts.replication.backup_holds import BackupHolds
 from tallystick_node.contexts.replication.coverage import Coverage
 from tallystick_node.contexts.replication.limits import MISSING_DOCUMENTS
 from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
@@ -76,6 +77,7 @@ class ContextExchange:
         self._credentials = credentials
         self._rng = random.Random(dependencies.host.random_bytes(16))
         self._peers: dict[str, _Peer] = {}
+        self.backup_holds = BackupHolds()
         self.restoring: Sequence[tuple[bytes, int]] = ()
         self._tasks = LongLivedTasks()
         self._worker = dependencies.worker_of()
@@ -143,6 +145,9 @@ class ContextExchange:
 
     async def compare_own(self, request: peer_pb2.CompareContextsRequest) -> peer_pb2.CompareContextsReply:
         """Answer a comparison request for this node. Raises as `DocumentWorker.ask`."""
+        if request.backup_node_id:
+            (self.backup_holds.release if request.has_copied else self.backup_holds.hold)(request.backup_node_id)
+            return peer_pb2.CompareContextsReply()
         ranges = worker_pb2.Ranges(compare=request)
         seal = self._dependencies.seal_of(request.guid) if request.guid else 0
         restoring = {writer for guid, writer in self.restoring if guid == request.guid}

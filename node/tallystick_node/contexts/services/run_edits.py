@@ -46,6 +46,7 @@ class RunEditService:
         fetch: merges the edits of a document that another member has now.
         voters: returns the ids of the current voters.
         version: returns the newest peer version that every member reads.
+        after_backups: returns once no member is copying its data for a backup.
     """
 
     def __init__(
@@ -57,7 +58,9 @@ class RunEditService:
         fetch: Callable[[str, ContextId], Awaitable[None]],
         voters: Callable[[], frozenset[str]],
         version: Callable[[], int],
+        after_backups: Callable[[], Awaitable[None]],
     ) -> None:
+        self._after_backups = after_backups
         self._registry, self._documents, self._hub = registry, documents, hub
         self._compare, self._fetch, self._voters, self._version = compare, fetch, voters, version
         self._turns, self._queries = KeyedLocks(), DocumentQueries(hub)
@@ -78,6 +81,7 @@ class RunEditService:
             parts = await self._queries.run_updates(document, known, after)
             if after and parts[0].cursor.log != request.log:  # The number belongs to another node's log.
                 parts = await self._queries.run_updates(document, known, 0)
+        await self._after_backups()
         return record, parts
 
     @contextlib.asynccontextmanager
@@ -133,6 +137,7 @@ class RunEditService:
             if error.reason is Reason.CONTEXT_SEALED:
                 raise
             raise Undecided(error.message) from error
+        await self._after_backups()
         if merged.lacks_state_vector:
             return context_pb2.RUN_EDIT_OUTCOME_UNKNOWN
         return context_pb2.RUN_EDIT_OUTCOME_OUTDATED if merged.is_unconverted else context_pb2.RUN_EDIT_OUTCOME_STORED
