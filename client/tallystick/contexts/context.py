@@ -504,15 +504,17 @@ class Context:
 
     def _check_edit(self) -> None:
         self._audience.check_edit()
-        _warn_outside_steps(edited_context_in_workflow)
+        _warn_outside_steps(edited_context_in_workflow, in_tools=True)
 
     def _watch(self) -> None:
         set_all_root_types(self.doc)
         self._state.replica.watch()
 
 
-def _warn_outside_steps(warn: Callable[[str], None]) -> None:
-    if (scope := CURRENT.get()) and scope.run.workflow and not (scope.inside or scope.run.has_ended):
+def _warn_outside_steps(warn: Callable[[str], None], *, in_tools: bool = False) -> None:
+    if (scope := CURRENT.get()) is None or not scope.run.workflow or scope.run.has_ended:
+        return
+    if not scope.inside or (in_tools and scope.may_suspend):
         warn(scope.run.workflow)
 
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import inspect
 from contextlib import suppress
+from dataclasses import MISSING, fields, is_dataclass
 from functools import partial
 from types import SimpleNamespace
+from typing import Any
 
 from tallystick._inspection.closures import captured, lambda_text
-from tallystick._model.conversion import to_json
+from tallystick._model.conversion import is_model, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
@@ -22,7 +24,10 @@ def name_of(function: object, *, by_text: bool = True) -> str:
 
 def plain_inputs(function: object) -> dict[str, str]:
     """Return digests of the JSON values that a function brings along. They are to an edit what arguments are."""
-    return plain_fields(SimpleNamespace(**_inputs(function)))
+    inputs = _inputs(function)
+    for name, value in list(inputs.items()):
+        inputs |= {f"{name}.{field}": getattr(value, field, None) for field in sorted(_required_fields(value))}
+    return plain_fields(SimpleNamespace(**inputs))
 
 
 def fingerprint(function: object) -> str:
@@ -35,6 +40,15 @@ def fingerprint(function: object) -> str:
         with suppress(Invalid, TypeError, ValueError, RuntimeError):
             parts.append((callable(value) and name_of(value)) or digest_of(to_json(value)))
     return digest_of(parts)
+
+
+def _required_fields(value: Any) -> list[str]:
+    """Name the fields of a model or dataclass that have no default. A deploy or a factory may change the others."""
+    if is_model(value):
+        return [name for name, field in type(value).model_fields.items() if field.is_required()]
+    if is_dataclass(value):
+        return [field.name for field in fields(value) if field.default is MISSING and field.default_factory is MISSING]
+    return []
 
 
 def _unbound(function: object) -> object:

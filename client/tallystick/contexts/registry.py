@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping
-from typing import Final
+from typing import Final, cast
 
 from tallystick._model import convert
 from tallystick._model.json import JSONLike, check_text, encode
@@ -20,7 +20,7 @@ from tallystick._shared.calls import ClientCalls
 from tallystick.agents.reads import PAGE
 from tallystick.contexts import node_records
 from tallystick.contexts.leader_contact import LeaderContacts
-from tallystick.errors import AlreadyExists, Denied, Reason, Unavailable
+from tallystick.errors import AlreadyExists, Denied, Invalid, Reason, Unavailable
 from tallystick.v1 import common_pb2, context_pb2
 
 _WITH_GUID: Final = 'Repeat the call with `guid=bytes.fromhex(error.metadata["guid"])`.'
@@ -107,6 +107,8 @@ class Contexts:
         timeout_s: float | None = None,
     ) -> ContextInfo:
         """Create a context; see `Client.create_context`."""
+        if isinstance(cast("object", seed), Mapping):
+            raise Invalid("this seed must be a Yjs update. For JSON, open client.context(name, seed=...) instead")
         request = context_pb2.CreateContextRequest(
             context=self._ref(name),
             guid=guid if guid is not None else bytes.fromhex(self._calls.runtime.new_key()),

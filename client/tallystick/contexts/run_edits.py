@@ -25,7 +25,7 @@ from tallystick.contexts.registry import Contexts
 from tallystick.contexts.run_replica import Draft, RunReplica
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Undecided
-from tallystick.runs.notes import EDIT, Note, Notes
+from tallystick.runs.notes import DIVERGED, EDIT, Note, Notes
 from tallystick.runs.pitfalls import differing, warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.retry import is_ordinary, mark_ordinary, refused_by_older_nodes
@@ -72,7 +72,9 @@ class RunEdits:
             return await execution.run.replay.keep(call, content)
 
         scope = cast("Scope", CURRENT.get())
-        return cast("dict[str, JSON]", await execution.run.call(scope, READ_CONTEXT, [name, key], make))
+        content = await execution.run.call(scope, READ_CONTEXT, [name, key], make)
+        _warn_after_lost_claim(execution, name, key)
+        return cast("dict[str, JSON]", content)
 
     async def edit(self, execution: Execution, name: str, function: Callable[[Draft], object], key: str) -> JSON:
         """Edit a context once, and return the function's result. See `Agent.edit_context`."""
@@ -112,11 +114,13 @@ class RunEdits:
         if scope.inside:
             _check_one_task(scope, digest_of(identity))
         made = cast("dict[str, JSON]", await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name))
+        _warn_after_lost_claim(execution, name, key)
         if own and made["values"] != own:
-            warn_once(
+            _warn(
+                execution,
                 f"workflow {execution.run.workflow} skips an edit of context {name!r}, because it takes it for a "
                 "stored edit that had other values. If these are different edits, one is lost and another may "
-                "be made twice. Give each edit a `key`"
+                "be made twice. Give each edit a `key`",
             )
         return made["result"]
 
@@ -235,6 +239,23 @@ class RunEdits:
 
     def _ref(self, name: str) -> context_pb2.ContextRef:
         return context_pb2.ContextRef(namespace=self._namespace, name=name)
+
+
+def _warn(execution: Execution, warning: str) -> None:
+    """Log a warning, and store it with the run, since the log has it only for the first run of a process."""
+    warn_once(warning)
+    notes = execution.run.replay.notes
+    if notes.get(DIVERGED, key := digest_of([warning])) is None:
+        notes.add(DIVERGED, key, {"new": "", "warning": warning})
+
+
+def _warn_after_lost_claim(execution: Execution, name: str, key: str) -> None:
+    if execution.has_lost_claim and key == "":
+        _warn(
+            execution,
+            f"a retried run of workflow {execution.run.workflow} has lost a task, so a read or an edit of context "
+            f"{name!r} may be taken for one that it made for that task. Pass the task as the `key` of these calls",
+        )
 
 
 def _check_one_task(scope: Scope, digest: str) -> None:

@@ -147,6 +147,7 @@ class Execution:
         self.is_free_of_pause: Final = stored.is_free_of_pause
         self.is_under_budget: Final = stored.is_under_budget
         self.children: Final = FailedChildren(self.store, stored)
+        self.has_lost_claim = False
         self.claims: Final[list[HeldClaim]] = []
         self.is_end_stored = False
         self._was_stopped = self._has_given_up = False
@@ -431,7 +432,7 @@ class Execution:
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
         self.run.has_ended = True
         await self.cancellation.wait_for_threads()  # The agent's next run must not overtake them.
-        if self.cancellation.is_delivered and self._replay.notes.of_kind(DIVERGED):  # They have the run's warnings.
+        if self._replay.notes.of_kind(DIVERGED):  # They have the run's warnings.
             await self._replay.notes.write()
         await self._output.flush()
         await self._calls.background.settle(self.agent[1])  # A cancelled step ends under the lease.

@@ -120,7 +120,11 @@ async def claim(execution: Execution, context: str, board: str, task: str) -> Ru
     held = _Held(execution, taken["log"], replace(wanted, holder=taken["holder"], epoch=taken["epoch"]))
     if taken["retries"] != run.retries:
         with execution.suspension.calling(scope), scope.order.looking(), outside_runs():
-            await held.take_again()
+            try:
+                await held.take_again()
+            except StaleOwner:
+                execution.has_lost_claim = True
+                raise
     execution.claims.append(held)
     return RunClaim(held)
 

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
+import pydantic
 import pytest
 
 import tallystick
@@ -18,7 +21,22 @@ def add_item(item, plan):
     plan.list("items").append(item)
 
 
+class Finding(pydantic.BaseModel):
+    text: str
+
+
+@dataclass
+class Remark:
+    text: str
+
+
+def add_text(item, plan):
+    add_item(item.text, plan)
+
+
 FORMS = {
+    "model": lambda item: partial(add_text, Finding(text=item)),
+    "dataclass": lambda item: partial(add_text, Remark(item)),
     "closure": lambda item: lambda plan: add_item(item, plan),
     "default": lambda item: lambda plan, item=item: add_item(item, plan),
     "partial": lambda item: partial(add_item, item),
@@ -59,7 +77,9 @@ async def edits_with_changing_values(agent):
 @simulated(contexts=True)
 async def test_other_values_repeat_no_edit_that_has_a_key_or_is_in_a_step(cluster, client, caplog):
     async with client.worker(edits_with_changing_values):
-        assert await (await client.agent("ann").start(edits_with_changing_values)).result() == [0, 1]
+        run = await client.agent("ann").start(edits_with_changing_values)
+        assert await run.result() == [0, 1]
+    assert "skips an edit" in str((await run.info()).warnings)
     assert "skips an edit" in caplog.text
 
 
@@ -200,3 +220,32 @@ async def test_the_research_team_neither_repeats_a_finding_nor_reuses_a_plan(clu
     assert "findings" not in await client.stored_context("bees").to_json()
     with pytest.raises(ValueError, match="already has a plan"):
         await client.agent("bees").run(team.research, "wasps")
+
+
+@tallystick.workflow
+async def goes_on_after_lost_task(agent, has_keys):
+    for task in "ab":
+        with suppress(tallystick.StaleOwner):
+            await agent.claim("plan", "tasks", task)
+            await agent.edit_context("plan", partial(add_item, "begun"), key=task if has_keys else "")
+            if task == "a":
+                raise ConnectionError
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+@simulated(contexts=True)
+async def test_an_edit_without_a_key_warns_after_a_lost_task(cluster, client, has_keys):
+    async with client.context("plan") as plan, client.worker(goes_on_after_lost_task):
+        run = await client.agent("ann").start(goes_on_after_lost_task, has_keys)
+        with pytest.raises(ConnectionError):
+            await run.result()
+        await plan.board("tasks").claim("a")
+        await run.retry()
+        await run.result()
+        assert ("has lost a task" in str((await run.info()).warnings)) != has_keys
+
+
+@simulated(contexts=True)
+async def test_creating_a_context_from_json_says_what_to_do(cluster, client):
+    with pytest.raises(tallystick.Invalid, match="must be a Yjs update"):
+        await client.create_context("plan", seed={"notes": ""})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 import tallystick
+from tallystick.integrations._loops import ONE_ATTEMPT, Loop
 from tallystick.runs import pitfalls
 from tests.simulated.workflows.harness import simulated
 
@@ -64,3 +65,15 @@ async def test_only_unsafe_uses_give_a_warning(cluster, client, caplog, tmp_path
     await client.agent("ann").run(do, what, in_step, str(tmp_path))
     said = " ".join(each.message for each in caplog.records if each.name == pitfalls.__name__)
     assert warning in said if warning else not said
+
+
+@tallystick.workflow
+async def edits_open_context_in_tool(agent):
+    await Loop("bot", "bot").call("tool/note", 1, lambda: edit_open_context(agent, ""), ONE_ATTEMPT, is_tool=True)
+
+
+@simulated(contexts=True)
+async def test_a_tool_that_edits_an_open_context_gets_a_warning(cluster, client, caplog):
+    pitfalls.warn_once.cache_clear()
+    await client.agent("ann").run(edits_open_context_in_tool)
+    assert "Use agent.edit_context" in caplog.text
