@@ -12,6 +12,7 @@ from tallystick._cluster.backup import stream_backup
 from tallystick_node.backups.create import Backups
 from tallystick_node.contexts.limits import BACKUP_HOLD_S
 from tallystick_node.contexts.replication.backup_holds import BackupHolds
+from tallystick_node.contexts.services.run_edits import RunEditService
 from tallystick_node.sim.cluster import SimCluster
 from tests.seeds.restored_backups import restore_all
 from tests.simulated.workflows.harness import simulated
@@ -27,8 +28,14 @@ async def edits_during_backup(agent):
     return await agent.read_context("plan")
 
 
-@pytest.mark.parametrize("nodes", [1, 3])
-def test_a_restored_run_has_each_edit_once(nodes, monkeypatch):
+@pytest.mark.parametrize(("nodes", "first_edit_s"), [(1, 3), (3, 0)])
+def test_a_restored_run_has_each_edit_once(nodes, first_edit_s, monkeypatch):
+    delays = iter([first_edit_s])
+
+    async def edit_late(*arguments, edit=RunEditService.edit):
+        await asyncio.sleep(next(delays, 0))
+        return await edit(*arguments)
+
     async def copy_slowly(self, copy=Backups._copy_documents):
         path = await copy(self)
         await asyncio.sleep(BACKUP_HOLD_S + 3)
@@ -45,7 +52,7 @@ def test_a_restored_run_has_each_edit_once(nodes, monkeypatch):
             run = await client.agent("ann").start(edits_during_backup, id="first")
             await asyncio.sleep(1.5)
             data = b"".join([part async for part in stream_backup(saver._calls)])
-            await run.result(timeout_s=BACKUP_HOLD_S / 2)
+            await run.result(timeout_s=BACKUP_HOLD_S * 0.7)
             return data
 
     async def resume(cluster):
@@ -54,6 +61,7 @@ def test_a_restored_run_has_each_edit_once(nodes, monkeypatch):
             await client.agent("ann").get_run("first").result()
             return await client.stored_context("plan").to_json()
 
+    monkeypatch.setattr(RunEditService, "edit", edit_late)
     monkeypatch.setattr(Backups, "_copy_documents", copy_slowly)
     with SimCluster(nodes, seed=2, contexts=True) as cluster:
         data = cluster.run(back_up)
