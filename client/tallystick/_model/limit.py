@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
+from enum import Enum
 from typing import Final
 
 from tallystick.errors import Conflict, Invalid, Reason
@@ -65,6 +66,8 @@ class Limit:
             raise _refused(self, "concurrency", f"a whole number from 1 to {LIMIT_CONCURRENCY} as its concurrency")
         if not (_is_amount(self.per_s) and self.per_s):
             raise _refused(self, "per_s", "a number of seconds above 0 as its per_s")
+        if self.rate is None and self.per_s != 1:
+            raise _refused(self, "rate", "a rate to go with per_s, since its concurrency has no period")
         if self.rate is not None and not (_is_amount(self.rate) and self.rate * LIMIT_PERIOD_S >= self.per_s):
             raise _refused(self, "rate", "a rate of at least one a year")
 
@@ -93,6 +96,7 @@ def checked_key(limit: Limit, key: object) -> str:
     """Return a key as text. Other objects are refused, since their text may differ between workers."""
     from uuid import UUID
 
+    key = key.value if isinstance(key, Enum) else key  # A stored argument may arrive as either.
     text = str(key)
     if not (isinstance(key, str | int | UUID) and text.isprintable() and len(text.encode()) <= LIMIT_NAME_BYTES):
         raise _refused(limit, "key", f"an integer, a UUID or up to {LIMIT_NAME_BYTES} bytes of printable text as a key")

@@ -1619,7 +1619,7 @@ class Agent:
         timezone = str(timezone) if isinstance(timezone, tzinfo) else timezone
         check_text(name=name, cron=cron, timezone=timezone)
         return await handle.schedule(
-            self._workflows, self._ref, name, *stored_call(workflow, args, kwargs), cron, timezone, budget_of(workflow)
+            self._workflows, self._ref, name, *stored_call(workflow, args, kwargs), cron, timezone, workflow
         )
 
     async def unschedule(self, name: str) -> None:

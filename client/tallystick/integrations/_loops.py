@@ -104,18 +104,20 @@ class LoopOptions:
 
     def report(self, model: str, input_tokens: int, output_tokens: int) -> None:
         """Add one model call to the usage of the current step."""
-        usage(input_tokens=input_tokens, output_tokens=output_tokens)
-        if self._price is not None and not (input_tokens or output_tokens):
+        if has_tokens := input_tokens or output_tokens:  # Zeros would hide that a budget has nothing to count.
+            usage(input_tokens=input_tokens, output_tokens=output_tokens)
+        elif self._price is not None:
             warn_once(
                 f"the model {model!r} has reported no tokens, so a budget can't count them. If it streams, turn on "
                 "the setting of its client that asks for usage, such as include_usage"
             )
         if callable(price := self._price):
             try:
-                usage(dollars=float(price(model, input_tokens, output_tokens)))
+                if (dollars := float(price(model, input_tokens, output_tokens))) or has_tokens:
+                    usage(dollars=dollars)
             except Exception as error:  # As any other error, it would have the model called and paid again.
                 raise Invalid(f"the function in price has failed for the model {model!r}") from error
-        elif price is not None:
+        elif price is not None and has_tokens:
             usage(dollars=(input_tokens * price["input_tokens"] + output_tokens * price["output_tokens"]) / 1e6)
 
 

@@ -42,6 +42,8 @@ Look: TypeAlias = Callable[[], Coroutine[object, None, object]]
 
 _SEND_AGAIN_S: Final = 1.0
 _AWAITED_RUNS: Final = 10_000
+_OPEN_REQUESTS: Final = 32
+"""A run asks for this many permits at a time, however many keys it uses."""
 
 
 @dataclass(slots=True, eq=False)
@@ -55,6 +57,7 @@ class Permit:
         asking: its last request, which continues if the caller is cancelled.
         awaited: the runs that the code waits for under it.
         task: the one that has entered its block, if that belongs to a workflow's own code.
+        can_move: says whether its wait in a task of a graph may continue on another worker.
     """
 
     owner: Permits
@@ -71,6 +74,7 @@ class Permit:
     awaited: Counter[int] = field(default_factory=Counter)
     has_unsent_waits: bool = False
     task: object = None
+    can_move: Callable[[], bool] | None = None
 
     @property
     def queue(self) -> tuple[str, str, str]:
@@ -89,7 +93,7 @@ class Permits:
         self._calls, self.ref = self._writer.calls, self._writer.ref
         self._lines: dict[object, OrderedDict[Call, asyncio.Event]] = {}
         self.state_turns: Final = StateTurns()
-        self._attempts = KeyedLocks()
+        self._attempts, self._requests = KeyedLocks(), asyncio.Semaphore(_OPEN_REQUESTS)
         self._sending: dict[object, asyncio.Task[None]] = {}
         """The last request that was begun in the background, for each queue."""
         self._parents_place: ParentsPlace | None = None
@@ -202,14 +206,15 @@ class Permits:
                 del self._lines[which]
 
     async def _try_to_take(self, permit: Permit, call: Call, around: Sequence[int]) -> None:
-        if earlier := self._sending.get(permit.queue):  # It may give up the place that this request would take over.
-            await asyncio.wait([earlier])
-        self._run.check_running()
-        if place := self._parents_place:
-            place.record(permit, is_used=not permit.is_over)
-        sent_s = self._calls.runtime.clock()
-        permit.asking = asyncio.create_task(self._ask(permit, around))
-        answer = await shield(permit.asking)
+        async with self._requests:
+            if earlier := self._sending.get(permit.queue):  # It may give up the place that this request takes over.
+                await asyncio.wait([earlier])
+            self._run.check_running()
+            if place := self._parents_place:
+                place.record(permit, is_used=not permit.is_over)
+            sent_s = self._calls.runtime.clock()
+            permit.asking = asyncio.create_task(self._ask(permit, around))
+            answer = await shield(permit.asking)
         permit.asking, permit.number = None, answer.number
         if answer.state == pb.PERMIT_STATE_WAITING:
             with self.state_turns.watching(permit, call, partial(self._watch, answer)) as look:

@@ -29,6 +29,8 @@ _open_runs: Final[dict[object, frozenset[threading.Thread]]] = {}
 class PoolTask:
     """Identifies one call of `RunExecutor.submit`, or another thread on which an async workflow calls steps."""
 
+    has_own_pool = False
+
 
 POOL_TASK: Final[ContextVar[PoolTask | None]] = ContextVar("tallystick_pool_task", default=None)
 """The task of a pool that the running code belongs to."""
@@ -55,6 +57,7 @@ class ThreadCancels:
     def new_task(self, pool: object = None) -> PoolTask:
         """Return a task that the calling code starts."""
         task, parent = PoolTask(), POOL_TASK.get()
+        task.has_own_pool = pool is not None
         if self.error is None:
             self._earlier.update(filter(None, (task, pool)))
         elif self.is_due(parent) or (pool in self._earlier and parent not in self._taken):

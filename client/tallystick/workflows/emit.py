@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Generator, Iterator, Mapping
 from dataclasses import fields, is_dataclass
+from decimal import Decimal
 from itertools import islice
 from typing import Final
 
@@ -48,7 +49,7 @@ def emit(value: object) -> Emitted:
     return Emitted()
 
 
-def usage(reported: object = None, /, **numbers: float | None) -> None:
+def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None:
     """Add figures, such as tokens or cost, to the current step. Outside a workflow it does nothing.
 
     `RunInfo.usage` has the sums of a run and its children. Attempts that fail count too, since they were paid for.
@@ -65,9 +66,9 @@ def usage(reported: object = None, /, **numbers: float | None) -> None:
     Raises:
         Invalid: a figure is not a finite number, or there are more than 32.
     """
-    if isinstance(reported, int | float | str):
+    if isinstance(reported, int | float | Decimal | str):
         raise Invalid("a usage figure needs a name, as in usage(tokens=12)")
-    named = {name: amount for name, amount in numbers.items() if amount is not None}
+    named = {name: _plain(amount) for name, amount in numbers.items() if amount is not None}
     figures = dict(islice(_figures(reported), max(0, USAGE_NAMES - len(named)))) | named
     if len(figures) > USAGE_NAMES:
         raise Invalid(f"usage takes at most {USAGE_NAMES} figures", metadata={"limit": str(USAGE_NAMES)})
@@ -79,11 +80,15 @@ def usage(reported: object = None, /, **numbers: float | None) -> None:
     _add(workflow_pb2.OUTPUT_KIND_USAGE, figures)
 
 
+def _plain(amount: float | Decimal) -> float:
+    return float(amount) if isinstance(amount, Decimal) else amount
+
+
 def _figures(reported: object, *path: str) -> Iterator[tuple[str, float]]:
     """Yield the numbers in a dict, a Pydantic model or another object, with their names."""
-    if isinstance(reported, int | float):
+    if isinstance(reported, int | float | Decimal):
         if reported and not isinstance(reported, bool) and math.isfinite(reported):
-            yield ".".join(path), reported
+            yield ".".join(path), _plain(reported)
     elif len(path) < _USAGE_DEPTH:
         for name, value in _fields(reported).items():
             if not str(name).startswith("_"):

@@ -7,7 +7,7 @@ import functools
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
-from typing import Generic, Literal, TypeVar, cast
+from typing import Any, Generic, Literal, TypeVar, cast
 
 from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.json import JSON, check_text
@@ -25,6 +25,7 @@ from tallystick.runs.run import recorded
 from tallystick.v1 import common_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments, without_details
 from tallystick.workflows.budgets import budget_warnings
+from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Execution, check_no_budget, current_execution
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
@@ -367,7 +368,7 @@ async def schedule(
     arguments: Arguments,
     cron: str,
     timezone: str,
-    budget: bytes,
+    named: Workflow[Any] | str,
 ) -> ScheduleInfo:
     """Set a schedule. A run that calls this sets it once, so it doesn't undo later changes."""
     if not for_run(store.calls, store.namespace):  # Otherwise the node checks this.
@@ -378,9 +379,10 @@ async def schedule(
         request = workflow_pb2.SetScheduleRequest(
             agent=ref, name=name, workflow=workflow, arguments=text, cron=cron, timezone=timezone, actor=store.actor
         )
-        if budget:
+        if not isinstance(named, str) and named.budget_text:
             await store.check_run_options()
-            request.budget = budget
+            if named is not named.declared:  # A declared budget comes with each claim, so a deploy can change it.
+                request.budget = named.budget_text
         request.key = store.calls.runtime.new_key()
         if trace := store.calls.trace_of_start():
             request.trace = store.values.text(trace)

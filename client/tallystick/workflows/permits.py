@@ -16,6 +16,7 @@ from tallystick.runs.permits import Look, Permit, Permits, listed
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
+from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import permit_pb2 as pb
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.store import WorkflowStore
@@ -115,7 +116,14 @@ class WorkflowPermits(Permits):
 
     async def _wait(self, permit: Permit, call: Call, look: Look, place: pb.PermitResponse | None, /) -> None:
         is_inside, is_behind_block = bool(call.caller.scope.inside), bool(place and place.is_behind_block)
-        wait = Wait(call.name, None, is_inside, is_at_limit=True, is_behind_block=is_behind_block)
+        wait = Wait(
+            call.name, None, is_inside, is_at_limit=True, is_behind_block=is_behind_block, can_move=permit.can_move
+        )
+        if call.caller.is_thread and (task := POOL_TASK.get()) and not task.has_own_pool:
+            warn_once(
+                f"a thread waits for limit {permit.limit.name!r}. If such threads fill the pool of asyncio.to_thread, "
+                "other runs are delayed or hang. Put the limit on an `async def` step that calls asyncio.to_thread"
+            )
         if not permit.outlasts_lease:
             self._steps.add(wait)
         if place and not (place.should_stay or self._parents_place):  # Only a child that is awake can lend that place.

@@ -46,6 +46,7 @@ class Wait:
         ends: so many of these runs must end. With `wakes_on_failure`, one without a result is enough.
         is_at_limit, is_behind_block: it waits for a permit, and for one whose holder may need a worker.
         around: the permits of the blocks that can continue when it is over.
+        can_move: says whether a stopping worker may suspend the run in spite of `is_inside`.
     """
 
     call: str
@@ -60,6 +61,7 @@ class Wait:
     is_behind_block: bool = False
     condition: workflow_pb2.ValueCondition | None = None
     around: tuple[object, ...] = field(default_factory=AROUND.get)
+    can_move: Callable[[], bool] | None = None
 
 
 class Suspension:
@@ -149,6 +151,7 @@ class Suspension:
     def hand_back(self) -> None:
         """Begin no further step, and suspend the run once those in progress have ended."""
         self.is_handed_back, self._patience_s = True, 0.0
+        self._inner_waits = set(filter(self._keeps_worker, self._inner_waits))
         self.unpark()
         self._changed()
 
@@ -279,7 +282,7 @@ class Suspension:
         self.waits[wait] = self._loop.create_future()
         self.waits_at_limits += wait.is_at_limit
         self._behind_blocks += wait.is_behind_block
-        if wait.is_inside:
+        if self._keeps_worker(wait):
             self._inner_waits.add(wait)
         try:
             self._changed()
@@ -338,6 +341,9 @@ class Suspension:
                 logger.warning("run %s of agent %s is left to be recovered: %s", run.id, run.agent, error)
             self.abandon()
             raise suspended() from None
+
+    def _keeps_worker(self, wait: Wait) -> bool:
+        return wait.is_inside and not (self.is_handed_back and wait.can_move and wait.can_move())
 
     def _changed(self) -> None:
         """Start the time after which the run is suspended, or stop it if the code is doing something."""

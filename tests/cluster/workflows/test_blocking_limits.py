@@ -10,7 +10,8 @@ import pytest
 import tallystick
 import tallystick.sync
 import tallystick.testing
-from tests.wait import WITHIN_S, until_sync
+from tallystick.runs.pitfalls import warn_once
+from tests.wait import WITHIN_S, until, until_sync
 
 pytestmark = pytest.mark.slow
 
@@ -119,3 +120,40 @@ def nesting_on_a_thread(agent):
 def test_a_thread_under_all_permits_is_refused():
     with pytest.raises(tallystick.Conflict, match="wait forever"):
         tallystick.testing.run(nesting_on_a_thread)
+
+
+@tallystick.workflow
+async def borrowing_a_thread(agent):
+    await asyncio.to_thread(under_its_own_limit)
+
+
+async def test_a_wait_in_the_shared_pool_gets_a_warning(tmp_path, caplog):
+    async def hold(agent):
+        async with agent.limit(NESTED):
+            await agent.client.agent("b").start(borrowing_a_thread, id="r")
+            await until(lambda: "a thread waits for limit 'nested'" in caplog.text)
+
+    warn_once.cache_clear()
+    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client, client.worker(borrowing_a_thread):
+        await client.agent("a").run(hold)
+        await client.agent("b").get_run("r").result(timeout_s=WITHIN_S)
+
+
+@tallystick.step(limit=MUTEX, timeout_s=0.01, attempts=1, identified_by=())
+async def late_on_a_thread(pool, may_end):
+    await asyncio.shield(asyncio.wrap_future(pool.submit(may_end.wait, WITHIN_S)))
+
+
+@tallystick.workflow
+async def outlasting_a_timeout(agent):
+    may_end = threading.Event()
+    with agent.executor(1) as pool:
+        with pytest.raises(TimeoutError):
+            await late_on_a_thread(pool, may_end)
+        may_end.set()
+
+
+async def test_a_thread_that_outlasts_its_permit_gets_a_warning(tmp_path, caplog):
+    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
+        await client.agent("a").run(outlasting_a_timeout)
+    assert "its thread continues without a permit" in caplog.text

@@ -113,3 +113,30 @@ async def test_the_timeout_of_a_tool_counts_everything_but_a_wait_for_a_permit(c
     await client.agent("quick").run(timed_turn, 5)
     with pytest.raises(TimeoutError, match="took longer than 10 s"):
         await client.agent("slow").run(timed_turn, 15)
+
+
+async def generates(state):
+    await MODEL.agenerate([state["messages"]] * 2)
+
+
+@simulated()
+async def test_several_prompts_in_one_call_are_refused(cluster, client):
+    with pytest.raises(tallystick.Invalid, match="several prompts"):
+        await client.agent("a").run(limited_turn, "generates")
+
+
+@tallystick.workflow
+async def paced_turn(agent):
+    graph = StateGraph(MessagesState).add_node(uses_tool).add_edge(START, "uses_tool").compile()
+    await run_graph(agent, graph, {"messages": []}, tool_calls={"limit": tallystick.Limit("paced", rate=1, per_s=20)})
+
+
+@simulated()
+async def test_a_stopping_worker_waits_only_for_a_task_that_has_made_a_call(cluster, client):
+    for name, status in ("begun", "done"), ("not-begun", "waiting"):
+        async with client.worker(paced_turn, grace_s=60):
+            run = await client.agent(name).start(paced_turn)
+            await cluster.sleep(5)
+        assert await run.status() == status
+    async with client.worker(paced_turn):
+        await run.result(timeout_s=40)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from contextlib import suppress
+from decimal import Decimal
 
 import grpc
 import pytest
@@ -301,3 +302,34 @@ async def test_a_run_that_would_be_no_child_is_refused_under_a_budget(cluster, c
         assert [each async for each in other.runs()] == [each async for each in other.schedules()] == []
         for how in ways:
             await client.agent(f"free/{how}").run(escaping_its_budget, how)
+
+
+@simulated()
+async def test_a_deploy_changes_the_declared_budget_of_a_schedule(cluster, client):
+    await client.agent("a").schedule("s", spender, cron="* * * * *")
+    async with client.worker(tallystick.workflow(spender.function, budget={"dollars": 1})):
+        await cluster.sleep(70)
+    assert happened == ["paid", "cleanup"]
+
+
+@simulated()
+async def test_a_budget_that_comes_too_late_for_a_run_gets_a_warning(cluster, client, caplog):
+    for dollars, warnings in (3, 0), (3.0, 0), (1, 1):
+        with pytest.raises(ValueError):  # noqa: PT011
+            await client.agent("a").run(spender.with_options(budget={"dollars": dollars}), calls=0, fails=True)
+        assert caplog.text.count("the new budget doesn't apply") == warnings
+
+
+@tallystick.workflow(budget={"dollars": 1, "input_tokens": 1, "euros": 1})
+async def reporting_oddly(agent):
+    for price in {"input_tokens": 1, "output_tokens": 1}, lambda *_: 0:
+        LoopOptions(None, None, price).report("silent", 0, 0)
+    tallystick.usage({"euros": Decimal("0.25")})
+    tallystick.usage(euros=Decimal("0.5"))
+
+
+@simulated()
+async def test_decimals_are_reported_and_missing_tokens_are_not(cluster, client, caplog):
+    await client.agent("a").run(reporting_oddly)
+    assert [each.usage async for each in client.runs()] == [{"euros": 0.75}]
+    assert caplog.text.count("ended without reporting that figure") == 2

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 from contextlib import nullcontext
+from enum import Enum
 
 import pytest
 
 import tallystick
 from tallystick import Conflict, Limit, Reason
 from tallystick.integrations._loops import open_loop
+from tallystick.runs import permits
 from tallystick.runs.retry import RetryPolicy
 from tallystick.testing import eventually
 from tallystick.workflows import places
@@ -259,3 +261,61 @@ async def test_a_circle_through_inline_children_is_refused(cluster, client, kind
         ends = await asyncio.gather(*(run.result(timeout_s=60) for run in runs), return_exceptions=True)
     assert [getattr(end, "reason", end) for end in ends if end] == [Reason.RUN_CIRCLE]
     assert [each async for each in client.permits()] == []
+
+
+@tallystick.workflow
+async def locking_later(agent, key, after_s):
+    await agent.sleep(after_s)
+    await locked(key)
+
+
+@tallystick.workflow
+async def awaiting_a_busy_agent(agent):
+    async with agent.limit(MUTEX, key="a"):
+        await agent.sleep(10)
+        await (await agent.client.agent("busy").start(locking, "b")).result()
+        await agent.sleep(60)
+
+
+@pytest.mark.parametrize("after_s", [1, 20])
+@simulated()
+async def test_a_circle_through_the_queue_of_an_agent_is_refused(cluster, client, after_s):
+    async with client.worker(awaiting_a_busy_agent, locking_later, locking):
+        await client.agent("holder").start(awaiting_a_busy_agent)
+        ahead = await client.agent("busy").start(locking_later, "a", after_s)
+        with pytest.raises(Conflict, match="wait forever"):
+            await ahead.result(timeout_s=60)
+        await (await client.agent("busy").start(locking, "a")).result(timeout_s=100)
+    assert happened == ["b", "a"]
+
+
+@simulated()
+async def test_a_member_of_an_enum_is_the_same_key_as_its_value(cluster, client):
+    async def keys(agent):
+        async with agent.limit(MUTEX, key=Enum("Plan", {"FREE": "free"}, type=str).FREE):
+            return [each.key async for each in agent.client.permits()]
+
+    assert await client.agent("a").run(keys) == ["free"]
+
+
+def test_a_period_without_a_rate_is_refused():
+    with pytest.raises(tallystick.Invalid, match="a rate to go with per_s"):
+        Limit("minute", concurrency=300, per_s=60)
+
+
+@simulated()
+async def test_a_run_with_many_keys_has_few_open_requests(cluster, client, monkeypatch):
+    async def counted(*args):
+        changes.append(1)
+        answer = await ask(*args)
+        changes.append(-1)
+        return answer
+
+    async def crawl(agent):
+        await asyncio.gather(*map(locked, range(40)))
+
+    ask, changes = permits.Permits._ask, []
+    monkeypatch.setattr(permits.Permits, "_ask", counted)
+    monkeypatch.setattr(permits, "_OPEN_REQUESTS", 3)
+    await client.agent("a").run(crawl)
+    assert (max(itertools.accumulate(changes)), len(happened)) == (3, 40)

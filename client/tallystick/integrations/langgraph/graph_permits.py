@@ -48,11 +48,14 @@ class GraphPermits(BaseCallbackHandler):
         finally:
             _LIMITING.set(None)
 
-    def begin(self, run_id: UUID, limit: StepLimit, scope: Scope, on_taken: Callable[[], None]) -> None:
+    def begin(
+        self, run_id: UUID, limit: StepLimit, scope: Scope, on_taken: Callable[[], None], can_move: Callable[[], bool]
+    ) -> None:
         """Record that a call needs a permit. A thread waits here, since LangChain would ignore a coroutine's error."""
         outer = [each.permit for each in list(self._wanted.values()) if each.scope in scope.chain]
         key, units = limit.key_and_units({})
         permit = Permit(self._permits, limit.limit, key, units, scope.inside, around=(*AROUND.get(), *outer))
+        permit.can_move = can_move
         self._wanted[run_id] = _Wanted(permit, scope, on_taken)
         if running_loop() is not self._run.loop:
             run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._take(run_id=run_id))

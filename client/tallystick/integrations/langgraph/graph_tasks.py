@@ -102,6 +102,13 @@ class Part:
     timer: asyncio.TimerHandle | None = None
     inner: list[UUID] = field(default_factory=list)
 
+    def is_only_call(self) -> bool:
+        """Return whether the tasks around it can run again without repeating a step, a model call or a tool call."""
+        calls, part = 0, self.parent
+        while part:
+            calls, part = calls + len(part.inner), part.parent
+        return calls == 1 and self.scope.may_suspend
+
     def timeout_error(self) -> TimeoutError:
         """Return the error for a call that has exceeded its time limit."""
         return TimeoutError(f"{self.label} took longer than {self.retry.timeout_s} s; its effect may have happened")
@@ -150,7 +157,7 @@ class GraphTasks(BaseCallbackHandler):
     async def running(self) -> AsyncIterator[None]:
         """Let the block invoke the graph. A call that is late ends it with `TimeoutError` or `LateModelError`."""
         _RUNNING.set(self)
-        _FAILING.set(self._failing if self._timed_out else None)
+        _FAILING.set(self._failing if self._timed_out or self._options.model.limit else None)
         try:
             with CURRENT.narrowed_by(self._scope_of_code), self._permits.running() if self._permits else nullcontext():
                 async with self._limit:
@@ -374,13 +381,19 @@ class GraphTasks(BaseCallbackHandler):
         self._starts[series := f"{outer.inside} {label} {part.model}"] += 1
         part.place = series, self._starts[series]
         self._begin(run_id, parent, part)
-        if part.place in self._timed_out:
-            self._end(run_id, error := part.timeout_error())
+        error: Exception | None = part.timeout_error() if part.place in self._timed_out else None
+        if retry.limit and event.get("batch_size", 1) > 1:
+            error = Invalid(
+                "a model with a limit can't take several prompts in one call, since LangChain sends none of them "
+                "before all have their permits. Call invoke or ainvoke for each prompt"
+            )
+        if error:
+            self._end(run_id, error)
             if running_loop() is not self._run.loop:  # LangChain would ignore a coroutine's error here.
                 raise error
             self._failing.errors[run_id] = error
         elif self._permits and retry.limit:
-            self._permits.begin(run_id, retry.limit, part.scope, partial(self._start_timer, part))
+            self._permits.begin(run_id, retry.limit, part.scope, partial(self._start_timer, part), part.is_only_call)
         return part
 
     def _scope(self, outer: Scope, name: str) -> Scope:
@@ -535,7 +548,7 @@ class HoldingStarts(BaseCallbackHandler):
 
 
 class _FailingStarts(BaseCallbackHandler):
-    """Raises the errors of late model calls. After an inline handler's error, LangChain leaves coroutines unawaited."""
+    """Fails late or refused model calls. After an inline handler's error, LangChain leaves coroutines unawaited."""
 
     raise_error = ignore_chain = ignore_agent = ignore_retriever = True
 

@@ -51,6 +51,12 @@ def grant(rows: WorkflowTables, run: RunRecord, text: bytes) -> None:
         rows.save_budget(Budget(run.number, text, is_tightest=bool(tighter)))
 
 
+def differs(rows: WorkflowTables, number: int, text: bytes) -> bool:
+    """Return whether a run has other amounts than those in this text."""
+    budget = rows.budget(number)
+    return bool(orjson.loads(text) != (budget.amounts if budget else {}))
+
+
 def covering(rows: WorkflowTables, run: RunRecord) -> list[tuple[RunRecord, Budget]]:
     """Return the budgets against which the usage of a run counts, each with the run that has it."""
     chain = (run, *ancestors(rows, run)) if rows.may_have_budgets else ()

@@ -81,5 +81,6 @@ def _waits_under(tables: Tables, holder: Permit) -> list[Permit]:
     rows, most = tables.workflows, bounds.RUN_PLACES
     found = list(rows.permits.waiters_under(holder, most))
     for run in filter(None, map(rows.run_numbered, holder.awaited[:most])):
-        found += [each for each in rows.permits.waiters_of(run.target, most) if each.run == run.number]
+        if not run.status.has_ended:  # If a waiter belongs to another run of its agent, it is queued behind that one.
+            found += rows.permits.waiters_of(run.target, most)
     return found
