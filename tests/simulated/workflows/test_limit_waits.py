@@ -319,3 +319,14 @@ async def test_a_run_with_many_keys_has_few_open_requests(cluster, client, monke
     monkeypatch.setattr(permits, "_OPEN_REQUESTS", 3)
     await client.agent("a").run(crawl)
     assert (max(itertools.accumulate(changes)), len(happened)) == (3, 40)
+
+
+@simulated()
+async def test_units_delay_the_next_call_only_in_their_own_namespace(cluster, client):
+    async def spend(agent):
+        async with agent.limit(Limit("words", rate=1), units=10):
+            return cluster.now
+
+    async with cluster.connect(namespace="other") as other:
+        times = [await each.agent("a").run(spend) for each in (client, other, client)]
+    assert [round(each - times[0]) for each in times] == [0, 0, 10]
