@@ -174,6 +174,7 @@ def _delete(tables: Tables, command: EraseAgent, key: Idempotency) -> list[Event
         if (log := tables.log(target)) is not None:
             events += remove_agent(tables, DeleteAgent(now_unix_ms, target, key, actor=command.actor), log)
     tables.erasures.hash_deletion_keys(command)
+    tables.workflows.erase_usage(command.target)
     for before in (*own, *unused):
         record = tables.payloads.payload(namespace, before.id)
         if record is None or record.references:

@@ -149,4 +149,5 @@ async def test_each_figure_of_usage_counts_once_at_the_time_of_its_report(cluste
         await late.result()
         assert await used() == {"spend": {"dollars": 2, "late": 1}}
     (node,) = cluster.nodes.values()
-    assert len(node._node._parts.database.reads.workflows._select("usage", "")) == 1
+    minutes = {row[0] for row in node._node._parts.database.reads.workflows._select("usage", "")}
+    assert len(minutes) == 1

@@ -116,7 +116,7 @@ def _add_usage(tables: Tables, first: RunRecord, used: list[bytes], command: Add
                 figures[name] = figures.get(name, 0) + amount
     limited, line = [], (first, *ancestors(rows, first))
     if command.dates_usage:
-        rows.add_usage(line[-1], now, figures)
+        rows.add_usage(first.target, line[-1].workflow, now, figures)
     for run in line:
         budget = budget_of.get(run.number)
         rows.save_run(added := run._replace(usage=summed(run.usage, figures, budget.amounts if budget else ())))

@@ -530,8 +530,12 @@ class WorkflowTables(Protocol):
 
     def add_output(self, number: int, seq: int, event: OutputEvent) -> None: ...
 
-    def add_usage(self, run: RunRecord, time_unix_ms: int, figures: Mapping[str, float]) -> None:
-        """Add figures to the sums of a run's workflow in one minute. Those stay for a day, even if the run goes."""
+    def add_usage(self, target: Target, workflow: str, time_unix_ms: int, figures: Mapping[str, float]) -> None:
+        """Add to what an agent has used for a workflow in one minute. It stays for a day, even after a deletion."""
+        ...
+
+    def erase_usage(self, target: Target) -> None:
+        """Remove those sums of an agent, since the names of its figures are its data too."""
         ...
 
     def has_output(self, number: int, step: str, kind: OutputKind) -> bool: ...

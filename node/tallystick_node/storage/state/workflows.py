@@ -53,8 +53,9 @@ BUDGETS_TABLE: Final = """CREATE TABLE budgets (
     number INTEGER PRIMARY KEY, text BLOB NOT NULL, is_tightest INTEGER NOT NULL, spent TEXT NOT NULL,
     upto_number INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT"""
 USAGE_TABLE: Final = """CREATE TABLE usage (
-    minute_unix_ms INTEGER NOT NULL, namespace TEXT NOT NULL, workflow TEXT NOT NULL, figures BLOB NOT NULL,
-    sum INTEGER NOT NULL, PRIMARY KEY (minute_unix_ms, namespace, workflow)) STRICT, WITHOUT ROWID"""
+    minute_unix_ms INTEGER NOT NULL, namespace TEXT NOT NULL, agent TEXT NOT NULL, workflow TEXT NOT NULL,
+    figures BLOB NOT NULL, sum INTEGER NOT NULL, PRIMARY KEY (minute_unix_ms, namespace, agent, workflow))
+    STRICT, WITHOUT ROWID"""
 MINUTE_MS: Final = 60_000
 
 WORKFLOW_TABLES: Final = (
@@ -134,6 +135,7 @@ _IS_COLLECTED: Final = f"""EXISTS (SELECT 1 FROM runs CROSS JOIN logs USING (nam
     AND steps.name BETWEEN {_UNTIL} AND {_UNTIL} || '~')"""
 _WAITS: Final = f"run = ? AND kind < {min(Mark)}"
 _CONDITION: Final = f"run = ? AND kind IN ({WaitKind.VALUE}, {Mark.MET}) AND name > ? AND name < ?"
+_USAGE_KEY: Final = "minute_unix_ms, namespace, agent, workflow"
 _LINKS: Final = f"kind = {Mark.DESCENDANT}"
 _OPEN_CHILD: Final = (
     "SELECT 1 FROM runs AS child INDEXED BY runs_by_parent WHERE child.status < 4 AND child.parent > 0 AND child.parent"
@@ -736,14 +738,19 @@ class SqlWorkflowTables:
     def add_output(self, number: int, seq: int, event: OutputEvent) -> None:
         self._put("run_output", (number, seq, int(event.kind), *event[1:]))
 
-    def add_usage(self, run: RunRecord, time_unix_ms: int, figures: Mapping[str, float]) -> None:
+    def add_usage(self, target: Target, workflow: str, time_unix_ms: int, figures: Mapping[str, float]) -> None:
         self.index_by_workflow()
-        key = (time_unix_ms - time_unix_ms % MINUTE_MS, run.namespace, run.workflow)
-        rows = self._select("usage", "WHERE minute_unix_ms = ? AND namespace = ? AND workflow = ?", *key)
-        if not rows:  # Each new row removes one expired minute, so no command removes many rows.
-            oldest = "SELECT min(minute_unix_ms) FROM usage WHERE minute_unix_ms < ?"
-            self._delete("usage", f"minute_unix_ms = ({oldest})", key[0] - USAGE_KEPT_MS)
-        self._put("usage", (*key, summed(rows[0][3] if rows else b"{}", figures)))
+        key = (time_unix_ms - time_unix_ms % MINUTE_MS, target.namespace, target.agent, workflow)
+        rows = self._select("usage", f"WHERE ({_USAGE_KEY}) = (?, ?, ?, ?)", *key)
+        if not rows:  # Each new row removes a few expired ones, so no command removes many rows.
+            oldest = f"WHERE minute_unix_ms < ? ORDER BY {_USAGE_KEY} LIMIT 8"
+            for row in self._select("usage", oldest, key[0] - USAGE_KEPT_MS):
+                self._delete("usage", f"({_USAGE_KEY}) = (?, ?, ?, ?)", *row[:4])
+        self._put("usage", (*key, summed(rows[0][4] if rows else b"{}", figures)))
+
+    def erase_usage(self, target: Target) -> None:
+        if self._is_indexed:
+            self._delete("usage", _AGENT, target.namespace, target.agent)
 
     def has_output(self, number: int, step: str, kind: OutputKind) -> bool:
         query = "SELECT 1 FROM run_output WHERE run = ? AND step = ? AND kind = ? LIMIT 1"
