@@ -311,8 +311,12 @@ class Replay:
                 await self._check_new_effect(call)
             elif call.given or self.divergence.kept:
                 await self.divergence.check_result_is_own(call)
-            if scope.inside and call.name.startswith(self.run_name):
-                self.stored.add_inner(call.name, Origin.of(call.cause))
+            if scope.inside:
+                if scope.on_call:
+                    takes_key = call.step is not None and call.step.step.takes_key
+                    scope.on_call(call.label, call.name, takes_key or self.reads_key(call.label))
+                if call.name.startswith(self.run_name):
+                    self.stored.add_inner(call.name, Origin.of(call.cause))
             if not call.has_outcome:
                 if self.permits:
                     await self.permits.take_for_blocks(call)
@@ -582,7 +586,9 @@ class Replay:
 
     def _key_was_read(self, call: Call) -> None:
         """The note is written beside the running step, since that may never end."""
-        run = call.caller.scope.run
+        run, uses_key = call.caller.scope.run, True
+        if on_call := call.caller.scope.on_call:
+            on_call(call.label, call.name, uses_key)
 
         async def store() -> None:
             with outside_runs(), suppress(TallystickError):  # The end of the step tries again.

@@ -71,11 +71,13 @@ class Scope:
         may_suspend: a wait in it can suspend the run. That holds for the run itself and for the tools of frameworks.
         open_calls: the number of calls in progress in a step or a tool.
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
+        on_call: gets the label and name of each call in it, and whether that uses a key. It may raise a refusal.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
         clock: counts the time of an attempt that has a `timeout_s`.
         parents_place: in the scope of an inline child's call, it is shared by the runs that use limits there.
     """
 
+    on_call: Callable[[str, str, bool], None] | None = None
     clock: StepClock | None = None
     parents_place: ParentsPlace | None = None
     blocking_agent: Callable[[], object] | None = None

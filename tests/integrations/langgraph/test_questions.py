@@ -216,7 +216,7 @@ def test_a_value_that_only_resembles_an_approval_takes_any_answer(saver, blockin
 @pytest.mark.parametrize("first", [DECIDED, True])
 def test_an_approval_without_its_schema_keeps_only_an_answer_that_fits(saver, blocking_client, monkeypatch, first):
     with monkeypatch.context() as older:
-        older.setattr(interrupts, "approval_schema", lambda _: None)
+        older.setattr(interrupts, "approval_schema", lambda _, **_options: None)
         chain(saver, ask=asks(APPROVAL)).invoke({"log": []}, thread())
     answer(blocking_client, first)
     if first is True:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -24,13 +24,14 @@ from langchain_core.outputs import LLMResult
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
 from langgraph.constants import TAG_NOSTREAM
-from langgraph.errors import GraphBubbleUp, GraphInterrupt
+from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from pydantic_core import to_jsonable_python
 
 from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops import LoopOptions, outline
+from tallystick.integrations._moved_keys import check_first_key
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
@@ -90,6 +91,7 @@ class Part:
     is_silent: bool = False
     has_tokens: bool = False
     has_tools: bool = False
+    has_used_key: bool = False
     has_results: bool = False
     has_asking_tool: bool = False
     is_function: bool = False
@@ -121,6 +123,9 @@ class GraphTasks(BaseCallbackHandler):
         failed: by the id of each error, the error and the innermost part that it has ended.
         interrupted_steps: the ids of the interrupts that were raised inside a step.
         finished_with_tools: the ids of the finished tasks that have called a tool.
+        interrupted: by the id of each interrupt, the innermost part that it has ended.
+        calls: by task and label, the names of the steps, tools and tasks that it has begun, and of its keys.
+        must_ask: for each task that has yet to raise an answered interrupt again, how many `calls` came before that.
         held_starts: what tasks have to await before they start.
         mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
     """
@@ -137,7 +142,9 @@ class GraphTasks(BaseCallbackHandler):
         self._order = StartOrder(scope.run.replay.notes)
         self._arguments: dict[str, list[Start]] = {}
         """By the `ns` of a task, the arguments of its `@task` calls."""
-        self._interrupted: dict[str, Part] = {}
+        self.interrupted: Final[dict[str, Part]] = {}
+        self.calls: Final[defaultdict[str, dict[str, set[str]]]] = defaultdict(dict)
+        self.must_ask: dict[str, dict[str, int]] = {}
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
         self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
         self._parts: dict[object, Part] = {}
@@ -228,6 +235,22 @@ class GraphTasks(BaseCallbackHandler):
             raise task.refusal
         if self._order.has_changed(start):
             warn_once(f"{task.label} gives a subgraph or @task another input than before, but may get the old result")
+
+    def _check_call(self, part: Part, label: str, name: str, uses_key: bool) -> None:
+        """Stop a part before it acts without an answer, or repeats an effect with another key."""
+        task, names = self._parts.get(part.ns, part), self.calls[part.task].setdefault(label, set())
+        names.add(name)
+        if part.task in self.must_ask and len(names) > self.must_ask[part.task].get(label, 0):
+            task.refusal = lost_answer_error(task.label)
+        if uses_key and not (part.has_used_key or task.refusal):
+            part.has_used_key = True
+            task.refusal = check_first_key(part.scope, part.label, is_own=name == part.scope.inside)
+        if task.refusal:
+            raise task.refusal
+
+    def _check_end(self, run_id: UUID) -> None:
+        if (part := self._open.get(run_id)) and (part.refusal or part.task in self.must_ask):
+            raise part.refusal or lost_answer_error(part.label)  # Its code may have caught the refusal.
 
     def _note_starts(self, *starts: Start) -> bool:
         if new := self._order.add(*starts):
@@ -326,11 +349,12 @@ class GraphTasks(BaseCallbackHandler):
                 raise refusal
 
     def on_chain_end(self, *_: Any, run_id: UUID, **_event: Any) -> None:
-        if (part := self._open.get(run_id)) and part.refusal:  # Its code has caught it.
-            raise part.refusal
+        self._check_end(run_id)
         self._end(run_id, None)
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        if isinstance(error, ParentCommand):
+            self._check_end(run_id)
         self._end(run_id, error)
 
     on_retriever_start = on_chain_start
@@ -439,6 +463,10 @@ class GraphTasks(BaseCallbackHandler):
 
         if self._execution.suspension.over.done():  # LangGraph would pass a suspension to a node's error handler.
             raise Suspended
+        if part.label != "model":
+            self._check_call(parent, part.label, part.scope.inside, uses_key=False)
+        part.scope.on_call = partial(self._check_call, part)
+        part.scope.on_key_read = partial(self._check_call, part, "effect_key", part.scope.inside, uses_key=True)
         self._parts[run_id] = self._open[run_id] = part
         part.parent, part.is_silent = parent, parent.is_silent
         part.runner = asyncio.current_task() if running_loop() is self._run.loop else None
@@ -502,7 +530,7 @@ class GraphTasks(BaseCallbackHandler):
                 "The answer may not fit its new result. Give each call its own node or Send"
             )
         for each in error.args[0] if isinstance(error, GraphInterrupt) else ():
-            first = self._interrupted.setdefault(each.id, part)
+            first = self.interrupted.setdefault(each.id, part)
             self.mixes_answers |= first.ns == part.ns and part.scope not in first.scope.chain
 
     def _note(self, topic: str, name: str) -> Note | None:
@@ -564,6 +592,14 @@ class _FailingStarts(BaseCallbackHandler):
             raise error
 
     on_chat_model_start = on_llm_start
+
+
+def lost_answer_error(label: str) -> Invalid:
+    """Return the error for a task that would continue without an answer that wasn't a plain yes."""
+    return Invalid(
+        f"{label} no longer reaches its interrupt as before, so it could ignore an answer that wasn't yes. "
+        "Deploy the earlier code and retry the run, or send the message again in a new run"
+    )
 
 
 def check_task_call(*args: object, **kwargs: object) -> str:

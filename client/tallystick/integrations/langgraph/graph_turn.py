@@ -10,6 +10,7 @@ import asyncio
 import itertools
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias, TypedDict, cast
 
@@ -24,13 +25,16 @@ from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
 from tallystick._model.log import MAIN
+from tallystick._model.question_names import YES_AND_NO
 from tallystick._model.thread_names import owner_mark
+from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
 from tallystick.integrations._loops import ONE_ATTEMPT, Loop, LoopOptions, Price, StepOptions, open_loop, outline
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
+from tallystick.integrations.langgraph.graph_shape import Shape, change_at, shape_of
 from tallystick.integrations.langgraph.graph_tasks import (
     GraphTasks,
     HoldingStarts,
@@ -38,6 +42,7 @@ from tallystick.integrations.langgraph.graph_tasks import (
     Settling,
     check_subgraph,
     check_task_call,
+    lost_answer_error,
 )
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
@@ -135,10 +140,11 @@ class _Asked(TypedDict):
     is_in_step: bool
     value: Any
     schema: Any
+    tools: list[str]
+    calls_before: dict[str, int]
 
 
-_Answer: TypeAlias = tuple[str, object]
-"""The key of an interrupt, and its answer."""
+_Answer: TypeAlias = tuple[_Asked, object]
 
 
 class _Turn:
@@ -166,17 +172,25 @@ class _Turn:
         self._thread_id = self._start = self._owner = ""
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
         self._origins: dict[str, tuple[str, int]] = {}
+        self._shape = self._stored_shape = shape_of(graph)
+        self._shape_key = digest_of(["shape", self._name])
 
     async def run(self, thread_id: str, given: object) -> Any:
-        async def begin() -> list[str]:
+        async def begin() -> list[object]:
             newest = await self._saver.aget_tuple({"configurable": {"thread_id": thread_id}})
             owner = await self._owner_of(thread_id, newest.metadata if newest else {})
-            return [thread_id, newest.checkpoint["id"] if newest else "", owner, self._graph.get_name()]
+            return [thread_id, newest.checkpoint["id"] if newest else "", owner, self._graph.get_name(), self._shape]
 
         call = partial(self._loop.call, retry=ONE_ATTEMPT, may_suspend=True)
-        self._thread_id, self._start, self._owner, name = await call("graph.begin", 0, begin)
+        self._thread_id, self._start, self._owner, name, shape = await call("graph.begin", 0, begin)
         if name != self._graph.get_name():
             raise Invalid(f"this turn began with a graph named {name!r}. Bring that name back and retry the run")
+        note = self._scope.run.replay.notes.get(BEGUN, self._shape_key)
+        self._stored_shape = note.value["shape"] if note else shape
+        if REFUSE_WRITE.get():  # `check_runs` enters no step, so it wouldn't get to this check.
+            calling, if_over = self._execution.suspension.calling(self._scope), suppress(Conflict)
+            with calling, self._scope.order.looking(), outside_runs(), if_over:
+                await self._has_begun()
         answers: dict[str, list[_Answer]] = {}
         in_steps, times = set[str](), Counter[str]()
         for number in itertools.count():
@@ -196,7 +210,7 @@ class _Turn:
             calls = [call("graph.interrupt", [number, at], partial(self._ask, each)) for at, each in enumerate(asked)]
             for each, answer in zip(asked, await asyncio.gather(*calls), strict=True):
                 # The answers after a changed question no longer count.
-                answers.setdefault(each["task"], [])[each["count"] :] = [(each["key"], answer)]
+                answers.setdefault(each["task"], [])[each["count"] :] = [(each, answer)]
         return await self._output(end["checkpoint"])
 
     async def _owner_of(self, thread_id: str, metadata: Mapping[str, object]) -> str:
@@ -232,7 +246,7 @@ class _Turn:
             await self._execution.control.resume_attempts(pause)
         if answers:
             await scope.run.replay.log.store_begin(scope.inside)
-        unused: dict[str, object] = {}
+        unused: dict[str, _Answer] = {}
         due: list[str] = []
         limit, first = {**(self._graph.config or {}), **self._config}.get("recursion_limit"), self._checkpoints
         first -= note.value["checkpoints"] if note else 0
@@ -244,10 +258,12 @@ class _Turn:
             if due:
                 self._checked_answers.update(self._origins.values())
             else:
-                unused = dict(itertools.chain.from_iterable(answers.values()))
-            resume: object = Command(resume={key.partition(":")[0]: unused.pop(key) for key in due}) if due else None
+                unused = {each[0]["key"]: each for of_task in answers.values() for each in of_task}
+            resume: Any = Command(resume={key.partition(":")[0]: unused.pop(key)[1] for key in due}) if due else None
             value = resume if await self._has_begun() else await self._with_tool_results(given)
             tasks = GraphTasks(scope, self._name, self._options, timed_out)
+            needed = {each["task"]: each for each, answer in reversed(unused.values()) if self._is_needed(each, answer)}
+            tasks.must_ask = {task: each["calls_before"] for task, each in needed.items()}
             try:
                 asked = await self._invoke(value, tasks)
             except Exception as error:
@@ -257,6 +273,14 @@ class _Turn:
                     timed_out.clear()
                 due = []
                 continue
+            for each in asked:
+                if each["key"] not in unused:
+                    if (old := needed.get(each["task"])) and (
+                        dropped := Counter(old["tools"]) - Counter(each["tools"])
+                    ):
+                        raise lost_answer_error(f"tool/{min(dropped)}")
+                elif each["is_in_step"]:
+                    scope.run.replay.notes.add(BEGUN, digest_of(each["key"]), {})
             if not (due := [each["key"] for each in asked if each["key"] in unused]):
                 break
         state = await self._state()
@@ -264,6 +288,11 @@ class _Turn:
         if state.next and not asked:
             raise _breakpoint_error()
         return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked}
+
+    def _is_needed(self, asked: _Asked, answer: object) -> bool:
+        """A task may continue without a yes, and without an answer that one of its steps has got."""
+        is_yes = answer == asked["schema"].get(YES_AND_NO, {}).get("yes", True)
+        return not (is_yes or self._scope.run.replay.notes.get(BEGUN, digest_of(asked["key"])))
 
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
         self._raised, self._origins = {}, {}
@@ -295,11 +324,20 @@ class _Turn:
             )
         asked: list[_Asked] = []
         for id_, (place, raised) in self._raised.items():
-            question, (task, count) = interrupts.question_of(self._saver.serde, place, raised), self._origins[id_]
-            schema, is_in_step = interrupts.schema_with_yes_and_no(question), id_ in tasks.interrupted_steps
-            key = f"{id_}:{count}:{content_digest(raised.value)}"
+            question = interrupts.question_of(self._saver.serde, place, raised, pins_tools=True)
+            task, count = self._origins[id_]
+            task = tasks.interrupted[id_].task if id_ in tasks.interrupted else task  # This name outlasts a new edge.
             asked.append(
-                _Asked(key=key, task=task, count=count, is_in_step=is_in_step, value=question.value, schema=schema)
+                _Asked(
+                    key=f"{id_}:{count}:{content_digest(raised.value)}",
+                    task=task,
+                    count=count,
+                    is_in_step=id_ in tasks.interrupted_steps,
+                    value=question.value,
+                    schema=interrupts.schema_with_yes_and_no(question),
+                    tools=interrupts.tools_in(raised.value),
+                    calls_before={label: len(names) for label, names in tasks.calls[task].items()},
+                )
             )
         return asked
 
@@ -325,6 +363,9 @@ class _Turn:
         """Store a task's output before its result. Return False if the run has left this worker."""
         run, over = self._scope.run, self._execution.suspension.over
         self._stored_tasks.add(task)
+        if not task and self._stored_shape != self._shape:
+            self._stored_shape = self._shape
+            run.loop.call_soon_threadsafe(self._note_shape)
         if not (task or place.ns):
             self._checkpoints += 1
             if self._checkpoints > 1 and not self._start and not run.replay.notes.get(BEGUN, self._name):
@@ -337,6 +378,11 @@ class _Turn:
         if not over.done():
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._flush(), run.loop))
         return not over.done()
+
+    def _note_shape(self) -> None:
+        notes = self._scope.run.replay.notes
+        names = notes.drop(filter(None, [notes.get(BEGUN, self._shape_key)]))
+        notes.add(BEGUN, self._shape_key, {"shape": self._shape, "names": names})
 
     async def _flush(self) -> None:
         with outside_runs():
@@ -351,24 +397,26 @@ class _Turn:
         while found and found.parent_config and found.metadata.get("source") == "update":
             found = await self._saver.aget_tuple(found.parent_config)
         self._check_own(found.metadata if found else {})
-        await self._check_nodes(self._graph, self._at())
+        await self._check_nodes(self._graph, self._at(), self._stored_shape)
         return True
 
-    async def _check_nodes(self, graph: Graph, config: RunnableConfig) -> None:
-        """LangGraph would skip a due node that a deploy has removed, and end the graph as if its work were done."""
+    async def _check_nodes(self, graph: Graph, config: RunnableConfig, old: Shape) -> None:
+        """LangGraph would skip a due node that a deploy has removed, and follow new edges to finished nodes."""
         found = await self._saver.aget_tuple(config)
         values = found.checkpoint["channel_values"] if found else {}
         due = {name.removeprefix(_DUE) for name in values if name.startswith(_DUE)}
         due |= {each.node for value in values.values() if type(value) is list for each in value if type(each) is Send}
-        if missing := sorted(due - graph.nodes.keys()):
-            raise Invalid(
-                f"this turn has stopped at the node {missing[0]!r}, which the graph no longer has. Bring that node "
-                "back and retry the run, or send the message again in a new run"
-            )
+        new = shape_of(graph)
+        for name in sorted(due):
+            if change := change_at(name, old, new) if name in graph.nodes else "the graph no longer has":
+                raise Invalid(
+                    f"this turn has stopped at the node {name!r}, which {change}. Deploy the earlier graph "
+                    "and retry the run, or send the message again in a new run"
+                )
         if inner := {name: bound for name in due if isinstance(bound := graph.nodes[name].bound, Pregel)}:
             for task in (await self._graph.aget_state(config)).tasks:
                 if task.name in inner and isinstance(task.state, dict):
-                    await self._check_nodes(inner[task.name], task.state)
+                    await self._check_nodes(inner[task.name], task.state, old.get(task.name, {}).get("inner", {}))
 
     def _check_own(self, metadata: Mapping[str, object], *, may_be_edited: bool = False) -> None:
         if metadata.get(_TURN) != self._name and not (may_be_edited and metadata.get("source") == "update"):

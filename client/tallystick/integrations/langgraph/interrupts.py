@@ -58,6 +58,7 @@ _ACTION: Final = {
     "properties": {"name": _TEXT, "args": {"type": "object"}},
     "required": ["name", "args"],
 }
+_NO_EDITS: Final[JSON] = {"properties": {"decisions": {"items": {"properties": {"edited_action": {"type": "null"}}}}}}
 _FURTHER_FIELDS: Final[Mapping[str, Mapping[str, Any]]] = {
     "edit": {"properties": {"edited_action": _ACTION}, "required": ["edited_action"]},
     "reject": {"properties": {"message": {"type": ["string", "null"]}}},
@@ -78,18 +79,21 @@ def open_interrupts(pending: Iterable[PendingWrite]) -> dict[str, list[Interrupt
     return {task_id: raised for task_id, raised in found.items() if task_id not in finished}
 
 
-def question_of(serde: SerializerProtocol, place: Place, interrupt: Interrupt) -> Question:
+def question_of(serde: SerializerProtocol, place: Place, interrupt: Interrupt, *, pins_tools: bool = False) -> Question:
     """Return the question for an interrupt. Without a schema that nodes can check, any JSON is an answer."""
     schema: JSON = {}
     with suppress(Invalid):
-        schema = schema_of(getattr(interrupt, "response_schema", None) or approval_schema(interrupt.value) or {})
+        own = getattr(interrupt, "response_schema", None)
+        schema = schema_of(own or approval_schema(interrupt.value, pins_tools=pins_tools) or {})
+    if len(encode(schema)) > _PART_BYTES:
+        schema = _NO_EDITS if pins_tools and tools_in(interrupt.value) else {}
     return Question(
         id=quote(interrupt.id, max_chars=ID_CHARS),
         agent=place.graph_agent,
         branch=MAIN,
         run="",
         value=HIDDEN if isinstance(serde, EncryptedSerializer) else _shown(interrupt.value),
-        response_schema=schema if len(encode(schema)) <= _PART_BYTES else {},
+        response_schema=schema,
         asked_unix_ms=time.time_ns() // 1_000_000,
     )
 
@@ -266,18 +270,23 @@ async def _end(client: Client, place: Place, question_ids: Iterable[str]) -> Non
             team.agent(question_log(place.graph_agent, question_id)).delete(missing_ok=True)
 
 
-def approval_schema(value: Any) -> dict[str, Any] | None:
+def tools_in(value: Any) -> list[str]:
+    """Return the names of the tools on whose calls the value of an interrupt asks for decisions."""
+    return [str(each["name"]) for each in value["action_requests"]] if approval_schema(value) else []
+
+
+def approval_schema(value: Any, *, pins_tools: bool = False) -> dict[str, Any] | None:
     """Return the schema of the answer if the value of an interrupt asks for decisions on tool calls, and else None.
 
     LangGraph stores an answer before the middleware reads it, so one that does not fit would fail every later attempt
-    too.
+    too. With `pins_tools`, an edit can change only the arguments of a call.
     """
     if not isinstance(value, Mapping):
         return None
     try:
         actions, configs = value["action_requests"], value["review_configs"]
         allowed = {config["action_name"]: config["allowed_decisions"] for config in configs}
-        decisions = [_decision(allowed[action["name"]]) for action in actions]
+        decisions = [_decision(allowed[each["name"]], each["name"] if pins_tools else None) for each in actions]
     except (LookupError, TypeError):
         return None
     if not decisions:
@@ -291,8 +300,9 @@ def approval_schema(value: Any) -> dict[str, Any] | None:
     }
 
 
-def _decision(allowed: list[str]) -> dict[str, Any]:
-    schema = {"type": "object", "properties": {"type": {"enum": list(allowed)}}, "required": ["type"]}
+def _decision(allowed: list[str], tool: str | None) -> dict[str, Any]:
+    pinned = {"edited_action": {"properties": {"name": {"const": tool}}}} if tool else {}
+    schema = {"type": "object", "properties": {"type": {"enum": list(allowed)}, **pinned}, "required": ["type"]}
     # Unlike `oneOf`, conditions give an error that names the field.
     conditions = [
         {"if": {"properties": {"type": {"const": kind}}, "required": ["type"]}, "then": fields}

@@ -1,0 +1,163 @@
+"""`run_graph` keeps to a person's decision and pays once, whatever a deploy changes during a turn."""
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+from langchain_core.tools import tool
+from langgraph.graph import START, StateGraph
+from langgraph.types import interrupt
+
+import tallystick
+from tests.integrations.durable_scenario import simulate, world
+from tests.integrations.langgraph.test_run_graph import State, answer_next, charge, deploy, job, outcome, sequence
+from tests.simulated.workflows.harness import has_status
+
+pytestmark = pytest.mark.slow
+
+
+async def pay(_state=None):
+    """Pay with the key of the caller."""
+    world.bank[tallystick.current_run().effect_key] = 9
+
+
+async def review(_state):
+    return {"log": [interrupt("Go on?")]}
+
+
+async def idle(_state=None):
+    pass
+
+
+def path(*names, **nodes):
+    builder, nodes = StateGraph(State), {"pay": pay, "review": review, **nodes}
+    for start, end in pairwise([START, *names]):
+        builder.add_node(end, nodes.get(end, idle)).add_edge(start, end)
+    return builder.compile()
+
+
+def approval(*names):
+    configs = [{"action_name": name, "allowed_decisions": ["approve", "edit", "reject"]} for name in names]
+    return {"action_requests": [{"name": name, "args": {}} for name in names], "review_configs": configs}
+
+
+def refused(old, new, error, *, answer=True, then=None):
+    """Check that a waiting run fails under the new graph, and ends under the old one. Return its `RunCheck`."""
+
+    async def scenario(_cluster, client):
+        deploy(old)
+        async with client.worker(job):
+            await has_status(run := await client.agent("ann").start(job), "waiting")
+            assert (await client.check_runs(job))[0].is_unchanged
+            deploy(new)
+            (check,), paid = await client.check_runs(job), dict(world.bank)
+            await answer_next(client, run, answer)
+            with pytest.raises(tallystick.Invalid, match=error):
+                await run.result(timeout_s=60)
+            assert world.bank == paid
+            deploy(then or old)
+            await run.retry()
+            await run.result(timeout_s=60)
+            return check
+
+    return simulate(scenario)
+
+
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize("effect", [pay, idle, lambda: charge(9), lambda: tool(pay).ainvoke({})])
+def test_a_no_stops_a_task_that_has_lost_its_interrupt(effect):
+    def graph(ask):
+        async def node():
+            await charge(1)
+            return ask("Pay?") and await effect()
+
+        return sequence(node)
+
+    refused(graph(interrupt), graph(bool), "no longer reaches", answer=False)
+    assert [*world.bank.values()] == [1]
+
+
+def test_a_task_may_skip_its_interrupt_after_a_yes():
+    deploy(path("review", "pay"))
+    outcome(job, answers=[lambda _: deploy(path("review", "pay", review=idle)) or True])
+    assert len(world.bank) == 1
+
+
+def test_an_answer_that_a_finished_step_has_got_is_not_missed():
+    @tallystick.step
+    async def choose():
+        return interrupt("Which?")
+
+    async def node():
+        return [await choose(), await tallystick.current_run().agent.ask("Sure?")]
+
+    deploy(sequence(node))
+    assert outcome(job, answers=["red", True]).result == [["red", True]]
+
+
+def asking_about(*names):
+    return sequence(lambda: asyncio.sleep(0, interrupt(approval(*names))))
+
+
+def test_a_question_about_another_tool_does_not_replace_a_rejection():
+    refused(asking_about("refund"), asking_about("mail"), "tool/refund", answer={"decisions": [{"type": "reject"}]})
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("calls", [1, 200])
+def test_an_edit_cannot_change_the_tool(calls):
+    def edit(name):
+        return {"decisions": [{"type": "edit", "edited_action": {"name": name, "args": {"order": 9}}}] * calls}
+
+    deploy(asking_about(*["refund"] * calls))
+    with pytest.raises(tallystick.Invalid, match="does not fit"):
+        outcome(job, answers=[edit("mail")])
+    allowed = edit("refund") if calls == 1 else {"decisions": [{"type": "approve"}] * calls}
+    assert outcome(job, answers=[allowed]).result == [allowed]
+
+
+@pytest.mark.long(keep=3)
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [
+        (path("pay", "review"), path("review", "pay"), "changed places with 'pay'"),
+        (path("review", "pay"), path("pay"), "no longer has"),
+        (path("pay", "review"), path("pay", "review", review=path("review")), "subgraph"),
+        (path("review", "pay"), path("pay", "review"), "changed places"),
+        (path("inner", inner=path("pay", "review")), path("inner", inner=path("review", "pay")), "changed places"),
+    ],
+)
+def test_a_waiting_node_that_has_moved_is_reported_and_refused(old, new, error):
+    assert "Invalid" in refused(old, new, error).problem
+    assert len(world.bank) == 1
+
+
+def test_the_nodes_that_are_still_to_come_may_change_places():
+    deploy(path("review", "again", "pay", again=review))
+    new = path("review", "added", "pay", "again", again=review)
+    assert outcome(job, answers=[lambda _: deploy(new) or "a", "b"]).result == ["a", "b"]
+    assert len(world.bank) == 1
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize(
+    ("old", "new", "payments"),
+    [
+        (pay, lambda: charge(9), 1),
+        (lambda: charge(9), pay, 1),
+        (pay, tallystick.step(name="moved_payment")(pay), 1),
+        (pay, lambda: charge(9), 2),
+    ],
+)
+def test_an_effect_with_another_key_needs_a_retry(old, new, payments):
+    def graph(effect):
+        @tool
+        async def order():
+            """Pay and wait."""
+            await effect()
+            return await tallystick.current_run().agent.ask("Go on?")
+
+        return sequence(lambda: order.ainvoke({}))
+
+    refused(graph(old), graph(new), "another effect_key", then=graph(old if payments == 1 else new))
+    assert len(world.bank) == payments
