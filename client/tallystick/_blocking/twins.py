@@ -2265,9 +2265,10 @@ class SyncAgent:
         return self._portal.run(self._inner.edit_context(name, function, key=key))
 
     def read_context(self, name: str, /, *, key: str = "") -> dict[str, Any]:
-        """In a workflow, return the content of a shared context as JSON. A replay gets the same content.
+        """In a workflow, return the content of a shared context as JSON.
 
         The content has every edit that a majority of the nodes had before the call, whichever run has made it.
+        A replay gets the same content, but each attempt at a step reads anew.
 
         Example:
             findings = (agent.read_context("plan"))["findings"]

@@ -1440,9 +1440,10 @@ class Agent:
 
     @must_await
     async def read_context(self, name: str, /, *, key: str = "") -> dict[str, Any]:
-        """In a workflow, return the content of a shared context as JSON. A replay gets the same content.
+        """In a workflow, return the content of a shared context as JSON.
 
         The content has every edit that a majority of the nodes had before the call, whichever run has made it.
+        A replay gets the same content, but each attempt at a step reads anew.
 
         Example:
             findings = (await agent.read_context("plan"))["findings"]

@@ -79,7 +79,7 @@ async def append(
     """Append mutations, with a checkpoint after them if that has a name. See `Agent.append_many`."""
     calls, log = writer.calls, (writer.name, writer.branch)
     if idempotency_key is None:
-        record_use(writer.ref.namespace, *log)
+        record_use(writer.ref.namespace, *log, is_write=True)
     chain = calls.versions.to_check(writer.name, mutations)
     if chain is not None:
         expected_seq = await writer.migrator().ready(

@@ -22,13 +22,14 @@ from tallystick._shared.calls import ClientCalls
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.contexts.edit_functions import fingerprint, name_of, plain_inputs
 from tallystick.contexts.registry import Contexts
-from tallystick.contexts.run_replica import Draft, RunReplica
+from tallystick.contexts.run_replica import BACKUP_PAUSE_S, Draft, RunReplica
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Undecided
 from tallystick.runs.notes import DIVERGED, EDIT, Note, Notes
 from tallystick.runs.pitfalls import differing, warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.retry import is_ordinary, mark_ordinary, refused_by_older_nodes
+from tallystick.runs.run import on_loop
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import context_pb2
@@ -46,6 +47,8 @@ _PATIENCE_S: Final = 45.0
 
 _editors: Final[WeakKeyDictionary[Scope, dict[str, ref[object]]]] = WeakKeyDictionary()
 """For each attempt at a step, the task that makes its edits of each identity."""
+_lambdas: Final[WeakKeyDictionary[Scope, dict[str, str]]] = WeakKeyDictionary()
+"""For each scope, the text of the lambda that has used a key."""
 
 
 class RunEdits:
@@ -61,7 +64,7 @@ class RunEdits:
         """Return the content of a context. See `Agent.read_context`."""
         check_text(context=name)
 
-        async def make(call: Call) -> JSON:
+        async def current() -> JSON:
             async with self._turn(name):
                 await self._settle(execution, name)
                 replica = self._take_replica(name)
@@ -69,9 +72,18 @@ class RunEdits:
                 await record_use(execution, name, replica.info.guid)
                 _, content = replica.edit(Draft.to_json)
                 self._keep_replica(name, replica)
-            return await execution.run.replay.keep(call, content)
+            return content
+
+        async def make(call: Call) -> JSON:
+            return await execution.run.replay.keep(call, await current())
+
+        async def in_step() -> JSON:
+            async with execution.control.calling(scope):
+                return await current()
 
         scope = cast("Scope", CURRENT.get())
+        if not scope.may_suspend:  # Each attempt at a step reads anew, as it does with the agent's own state.
+            return cast("dict[str, JSON]", await on_loop(execution.run.loop, in_step))
         content = await execution.run.call(scope, READ_CONTEXT, [name, key], make)
         _warn_after_lost_claim(execution, name, key)
         return cast("dict[str, JSON]", content)
@@ -111,6 +123,8 @@ class RunEdits:
         # The next attempt at a step may have got another answer from its model, and must not add that as well.
         inputs: list[JSON] = [] if key != "" or scope.inside else [*plain_inputs(function).values()]
         identity: JSON = [name, label, key, inputs]
+        if label == "<lambda>":
+            _check_one_lambda(scope, digest_of(identity), name, name_of(function))
         if scope.inside:
             _check_one_task(scope, digest_of(identity))
         made = cast("dict[str, JSON]", await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name))
@@ -206,6 +220,10 @@ class RunEdits:
         request.MergeFromString(base64.b64decode(note.value["request"], validate=True))
         try:
             answer = await self._calls.change(lambda node: node.contexts.EditForRun, request, retry)
+            while answer.outcome == context_pb2.RUN_EDIT_OUTCOME_DELAYED:
+                await asyncio.sleep(BACKUP_PAUSE_S)
+                may_repeat, retry = True, self._calls.retry(_PATIENCE_S)
+                answer = await self._calls.change(lambda node: node.contexts.EditForRun, request, retry)
         except NotFound:
             raise
         except Refused as error:
@@ -266,6 +284,17 @@ def _check_one_task(scope: Scope, digest: str) -> None:
             "two tasks or threads of one step call agent.edit_context, and a later attempt could take one edit for "
             "the other. Give each a `key`"
         )
+
+
+def _check_one_lambda(scope: Scope, digest: str, name: str, text: str) -> None:
+    """Refuse a second lambda under one key. If its text is unknown, it counts as another one."""
+    texts = _lambdas.setdefault(scope, {})
+    if digest in texts and (texts[digest] != text or text == "<lambda>"):
+        raise Invalid(
+            f"two lambdas edit context {name!r} with the same `key`, so a replay could take one for the other. "
+            "Give the one that you have added a key of its own"
+        )
+    texts[digest] = text
 
 
 def _undecided(name: str, why: str) -> Undecided:

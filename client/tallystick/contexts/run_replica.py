@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON, decode
@@ -21,6 +22,9 @@ from tallystick.contexts.views.views import Views
 from tallystick.contexts.writer_ids import KeptWriter, draw
 from tallystick.errors import Corrupt, Invalid
 from tallystick.v1 import context_pb2
+
+BACKUP_PAUSE_S: Final = 0.5
+"""The pause before a request that a backup has delayed is sent again. The nodes limit a backup's time."""
 
 
 class Draft(Views):
@@ -58,6 +62,9 @@ class RunReplica:
                 consistency=Consistency.LINEARIZABLE,
                 timeout_s=timeout_s,
             )
+            if not answer.HasField("cursor"):
+                await asyncio.sleep(BACKUP_PAUSE_S)
+                continue
             if is_whole := (answer.info.guid, answer.info.epoch) != (request.guid, request.epoch):
                 self._doc, self._indexes, self._own_update = Document(NO_WRITER), {}, b""
             with convert_panics(), self._indexing():

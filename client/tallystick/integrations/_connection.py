@@ -25,6 +25,7 @@ from tallystick._model.names import MANAGED_PREFIXES
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid
 from tallystick.integrations._store_mark import mark_prefix
+from tallystick.runs.current import CURRENT, IN_ADAPTER
 from tallystick.sync import SyncClient
 
 T = TypeVar("T")
@@ -113,7 +114,7 @@ class Connection:
 
     async def call(self, work: Work[T]) -> T:
         """Await `work(client)`, from any event loop."""
-        loop, work = asyncio.get_running_loop(), self._marking(work)
+        loop, work = asyncio.get_running_loop(), _as_adapter(self._marking(work))
         if self._on_loop is not None and (self._loop is loop or self._take(loop)):
             return await work(self._on_loop)
         if self._on_thread is not None:
@@ -127,7 +128,7 @@ class Connection:
         Raises:
             Invalid: an asyncio client was passed in, and this call would block its event loop.
         """
-        work = self._marking(work)
+        work = _as_adapter(self._marking(work))
         if self._on_thread is not None:
             return self._thread().run(work(self._on_thread))
         client, home = self._running_elsewhere()
@@ -255,3 +256,14 @@ def _close_soon(client: Client, loop: asyncio.AbstractEventLoop, portal: Portal 
     if os.getpid() == pid:
         with suppress(RuntimeError):  # the loop is closed, and the client's tasks have ended with it
             loop.call_soon_threadsafe(begin)
+
+
+def _as_adapter(work: Work[T]) -> Work[T]:
+    async def marked(client: Client) -> T:
+        outer = IN_ADAPTER.set(True)
+        try:
+            return await work(client)
+        finally:
+            IN_ADAPTER.reset(outer)
+
+    return marked if CURRENT.variable.get() else work

@@ -45,3 +45,6 @@ CURRENT: Final = CurrentScope()
 
 FRAMEWORK_LOOPS: Final[ContextVar[tuple[object, ...]]] = ContextVar("tallystick_framework_loops", default=())
 """The durable loops of frameworks' agents that the current code is in, the outermost first."""
+
+IN_ADAPTER: Final = ContextVar("tallystick_in_adapter", default=False)
+"""Whether the current code is an adapter that stores a framework's data, and not the user's tool."""

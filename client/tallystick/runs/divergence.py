@@ -50,6 +50,7 @@ _USE_STRICT: Final = (
     "Use a workflow with strict=True to stop it before such a call, or say with identified_by which arguments identify "
     "a step"
 )
+_NOT_HELD: Final = "A strict run isn't held while it is being cancelled or tried again, so check that effect"
 _KEEP_NAMES: Final = "Keep the names that you give to agent.step while runs are open"
 _DOUBTED: Final = digest_of([NAMED_STEP])
 """The key of the one warning that a run gets about steps which may not be its own."""
@@ -74,6 +75,7 @@ class Divergence:
         kept: by the name of a stored call, the note by which another call of this execution has kept it.
         mixed_up: the stored calls whose results may have gone to other calls.
         was_retried: the run has failed before.
+        is_strict: the run belongs to a strict workflow or worker.
         is_busy: returns whether other tasks are known to be on their way to further calls.
         decide: gets a call, the stored ones and the warning. It holds the run, or returns None for a mere warning.
     """
@@ -85,7 +87,7 @@ class Divergence:
         self.is_busy: Callable[[], bool] = lambda: False
         self.decide: Callable[[Call, Sequence[StoredCall], str], Awaitable[Decision | None]] | None = None
         self._agent, self._stored, self._notes, self._log = agent, stored, notes, log
-        self.was_retried = False
+        self.was_retried = self.is_strict = False
         self.mix_ups: Final = MixUps(stored, origins)
         self.candidates: Final = Candidates(stored, origins, self.mix_ups, notes, log)
         self.kept: Final[dict[str, Note]] = {}
@@ -251,7 +253,8 @@ class Divergence:
         return any(failed < stored.seq < retried for failed, retried in self._notes.retried_failures)
 
     def _warn(self, call: Call, passed: Sequence[StoredCall], problem: str, key: str) -> None:
-        advice = _KEEP_NAMES if call.label in (NAMED_STEP, OTHERS_STEP) else _USE_STRICT
+        usual = _NOT_HELD if self.is_strict else _USE_STRICT
+        advice = _KEEP_NAMES if call.label in (NAMED_STEP, OTHERS_STEP) else usual
         warning = f"a run of agent {self._agent} goes another way in its replay: {problem}. {advice}"
         root, value = call.caller.scope.chain[0], {"new": call.name, "warning": warning}
         # The tasks that queue behind this one in a pool can ask for their calls only after it.

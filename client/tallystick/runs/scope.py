@@ -23,6 +23,7 @@ from tallystick._model.shaped import without_shape
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs import pitfalls
 from tallystick.runs.current import CURRENT as CURRENT
+from tallystick.runs.current import IN_ADAPTER
 from tallystick.runs.equal_calls import ITEM_CHARS, Counts, Wanted
 from tallystick.runs.failures import Failures
 from tallystick.runs.notes import DEFAULTS
@@ -191,13 +192,14 @@ class Caller:
         return Wanted(self.asked, self.is_done, self.site, twins, self.within)
 
 
-def record_use(namespace: str, agent: str, branch: str) -> None:
-    """Report to a run if its own code, outside of steps, is reading or writing an agent."""
+def record_use(namespace: str, agent: str, branch: str, *, is_write: bool = False) -> None:
+    """Report to a run if its own code uses an agent outside of steps, or if a tool writes to another agent."""
     scope = CURRENT.get()
-    if scope is None or scope.inside:
+    if scope is None or (scope.inside and not (is_write and scope.may_suspend and not IN_ADAPTER.get())):
         return
     if scope.run.agent == (namespace, agent, branch):
-        scope.run.used_outside_steps()
+        if not scope.inside:
+            scope.run.used_outside_steps()
     elif scope.run.workflow and not scope.run.has_ended:
         pitfalls.used_other_agent_in_workflow(scope.run.workflow)
 

@@ -54,6 +54,8 @@ class _RunEditOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RunEdi
     """a majority has it"""
     RUN_EDIT_OUTCOME_OUTDATED: _RunEditOutcome.ValueType  # 2
     """its generation ended without it, so the document will never have it"""
+    RUN_EDIT_OUTCOME_DELAYED: _RunEditOutcome.ValueType  # 3
+    """a backup is being made, so send it again"""
 
 class RunEditOutcome(_RunEditOutcome, metaclass=_RunEditOutcomeEnumTypeWrapper): ...
 
@@ -63,6 +65,8 @@ RUN_EDIT_OUTCOME_STORED: RunEditOutcome.ValueType  # 1
 """a majority has it"""
 RUN_EDIT_OUTCOME_OUTDATED: RunEditOutcome.ValueType  # 2
 """its generation ended without it, so the document will never have it"""
+RUN_EDIT_OUTCOME_DELAYED: RunEditOutcome.ValueType  # 3
+"""a backup is being made, so send it again"""
 Global___RunEditOutcome: _TypeAlias = RunEditOutcome  # noqa: Y015
 
 @_typing.final

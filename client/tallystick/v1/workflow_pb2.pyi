@@ -2024,6 +2024,7 @@ class SuspendRunRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
     WAKES_ON_FAILURE_FIELD_NUMBER: _builtins.int
+    KEEPS_CONDITIONS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     wake_unix_ms: _builtins.int
@@ -2036,6 +2037,8 @@ class SuspendRunRequest(_message.Message):
     """It wakes only after so many of `runs` have ended. 0 means 1, and so does any number until all nodes know it."""
     wakes_on_failure: _builtins.bool
     """it also wakes when one of them fails, is cancelled or is removed"""
+    keeps_conditions: _builtins.bool
+    """its replay was cut short, so its earlier conditions still count"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -2059,10 +2062,11 @@ class SuspendRunRequest(_message.Message):
         actor: _builtins.str = ...,
         ends: _builtins.int = ...,
         wakes_on_failure: _builtins.bool = ...,
+        keeps_conditions: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "conditions", b"conditions", "ends", b"ends", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "conditions", b"conditions", "ends", b"ends", "epoch", b"epoch", "keeps_conditions", b"keeps_conditions", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

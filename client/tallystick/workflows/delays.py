@@ -89,7 +89,7 @@ class Delays:
         if now_unix_ms < until_unix_ms:
             wake_unix_ms = min(until_unix_ms, now_unix_ms + _OFFER_AGAIN_MS)
             self._suspension.is_handed_back = True  # Its code hasn't run, so a hold stays.
-            self._suspension.suspend(wake_unix_ms=wake_unix_ms, knows_cancel=bool(run.cancel))
+            self._suspension.suspend(wake_unix_ms=wake_unix_ms, knows_cancel=bool(run.cancel), keeps_conditions=True)
 
     def _until_unix_ms(self, key: str) -> int:
         return int(note.value.get("until_unix_ms", 0)) if (note := self._note(key)) else 0

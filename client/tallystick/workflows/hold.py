@@ -58,7 +58,8 @@ class Hold:
     ) -> None:
         self.task: asyncio.Task[None] | None = None
         self._run, self._notes, self._stored, self._people = run, run.replay.notes, stored, people
-        self._waits, self._suspension, self._cancellation, self._is_strict = waits, suspension, cancellation, is_strict
+        self._waits, self._suspension, self._cancellation = waits, suspension, cancellation
+        run.replay.divergence.is_strict = is_strict
         self._earlier: Note | None = None
         self._answer = ""
         self._is_unanswered = False
@@ -67,7 +68,7 @@ class Hold:
         """Read the decision, if the run was held. Such a run stays held also if this worker isn't strict."""
         self._earlier = self._notes.get(HELD, _KEY)
         if self._earlier is not None:
-            self._is_strict = True
+            self._run.replay.divergence.is_strict = True
             try:
                 with suppress(NotFound):
                     self._answer = str(
@@ -78,7 +79,7 @@ class Hold:
 
     async def decide(self, call: Call, passed: Sequence[StoredCall], problem: str) -> Decision | None:
         """Return the decision about a call, or hold the run. Return None if the call only gets a warning."""
-        if not self._is_strict or self._cancellation.is_delivered:
+        if not self._run.replay.divergence.is_strict or self._cancellation.is_delivered:
             return None
         choices = {each.short_name: each for each in passed}
         if decision := self._take_decision(call, choices):
@@ -131,7 +132,9 @@ class Hold:
             self._suspension.abandon()
         else:
             until_unix_ms = now_unix_ms + round(HOLD_S * 1000)
-            self._suspension.suspend(wake_unix_ms=until_unix_ms, questions=[self._id(note)], knows_cancel=knows_cancel)
+            self._suspension.suspend(
+                wake_unix_ms=until_unix_ms, questions=[self._id(note)], knows_cancel=knows_cancel, keeps_conditions=True
+            )
 
     async def _ask(self, question_id: str, passed: Sequence[StoredCall], problem: str, now_unix_ms: int) -> None:
         namespace, agent, branch = self._run.agent

@@ -19,6 +19,7 @@ from tallystick import ops
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text, pointer
 from tallystick._model.log import Consistency, Operation
+from tallystick._model.root_names import check_root_name
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.notes import CLAIM, Note
@@ -87,6 +88,7 @@ class RunClaim:
 async def claim(execution: Execution, context: str, board: str, task: str) -> RunClaim:
     """Claim a task for a run. See `Agent.claim`."""
     check_text(context=context, board=board, task=task)
+    check_root_name(board)
     check_task_name(task)
     scope, store = cast("Scope", CURRENT.get()), execution.store
     if scope.inside:

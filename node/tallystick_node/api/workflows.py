@@ -505,6 +505,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             conditions=tuple(value_waits.condition_of(each).text for each in request.conditions),
             ends=request.ends if self._is_upgraded else 0,
             wakes_on_failure=request.wakes_on_failure and self._is_upgraded,
+            keeps_conditions=request.keeps_conditions and self._is_upgraded,
         )
         return await self._submit(command, context)
 

@@ -58,6 +58,7 @@ class Sources:
         size_bytes: returns the approximate size of state and documents on disk.
         data_key: the key that the copies get; None if they are plain.
         hold_run_edits: keeps workflows from finishing edits of contexts between the two copies.
+        allows_run_edits: returns whether all nodes are new enough for such edits.
     """
 
     copies: SnapshotCopies
@@ -66,7 +67,8 @@ class Sources:
     fetch_edits: Callable[[float], Awaitable[None]]
     size_bytes: Callable[[], int]
     data_key: DataKey | None = None
-    hold_run_edits: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
+    hold_run_edits: Callable[[Callable[[], bool]], AbstractAsyncContextManager[object]] = nullcontext
+    allows_run_edits: Callable[[], bool] = lambda: False
 
 
 class Backups:
@@ -110,10 +112,11 @@ class Backups:
         try:
             async with asyncio.timeout(BACKUP_COPY_S) as limit, AsyncExitStack() as held:
                 if with_documents and self._config.contexts:
-                    await held.enter_async_context(self._sources.hold_run_edits())
+                    await held.enter_async_context(self._sources.hold_run_edits(self._may_have_run_edits))
                     files[file.DOCUMENTS_NAME] = await self._copy_documents()
                     # A run would make an edit again if the documents had it and the state didn't know of it.
-                    await self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
+                    if self._may_have_run_edits():
+                        await self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
                 elif with_documents and self._sources.has_contexts():
                     message = (
                         f"node {self._config.node_id} stores no documents, but the cluster has some: use another node"
@@ -141,6 +144,9 @@ class Backups:
         finally:
             if file.DOCUMENTS_NAME in files:
                 _remove(files[file.DOCUMENTS_NAME])
+
+    def _may_have_run_edits(self) -> bool:
+        return self._sources.allows_run_edits() and self._sources.has_contexts()
 
     async def _check(self, files: dict[str, Path]) -> None:
         stop = threading.Event()

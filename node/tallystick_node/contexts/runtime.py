@@ -118,14 +118,7 @@ class ContextRuntime:
         )
         self.maintenance = ContextMaintenance(self.exchange, cluster.version)
         self.run_edits = RunEditService(
-            registry,
-            self.merged,
-            self.hub,
-            self.exchange.compare,
-            self.exchange.fetch_edits,
-            voters,
-            cluster.version,
-            self.exchange.backup_holds.wait,
+            registry, self.merged, self.hub, self.exchange.compare, self.exchange.fetch_edits, voters, cluster.version
         )
         self.awaited = AwaitedValues(registry, self.merged, self.hub, self.run_edits)
         self._seals = StaleSealTask(registry, node_id=node_id, leads=cluster.leads, clock=host.clock)
@@ -164,9 +157,9 @@ class ContextRuntime:
             finally:
                 await self.hub.close()
 
-    def hold_run_edits(self) -> AbstractAsyncContextManager[None]:
-        """Within the block, no workflow finishes a read or an edit of a context."""
-        return holding(self.exchange.compare, self.hub.node_id, {self.hub.node_id, *self._voters()})
+    def hold_run_edits(self, is_needed: Callable[[], bool]) -> AbstractAsyncContextManager[None]:
+        """Within the block, no workflow finishes a read or an edit of a context. Raises as `holding`."""
+        return holding(self.exchange.compare, self.hub.node_id, self._voters, is_needed)
 
     async def fetch_edits(self, within_s: float) -> None:
         """Fetch the edits that other voters have and this node lacks. Raises as `replication.fetching.fetch_edits`."""

@@ -370,6 +370,7 @@ class NodeParts:
             size_bytes=lambda: database.size_bytes + (documents.stat().st_size if documents.exists() else 0),
             data_key=self._data_key,
             hold_run_edits=contexts.hold_run_edits,
+            allows_run_edits=contexts.run_edits.is_available,
         )
         return Backups(self._config, self._host, self._log, sources, self.time.unix_ms)
 

@@ -453,3 +453,15 @@ def test_the_turn_after_a_failure_has_the_results_of_finished_tools():
 
     deploy(own_agent(shared.pay), tool_calls={"timeout_s": 5})
     assert [each.text.startswith("booked") for each in simulate(scenario) if each.role == "tool"] == [True, False]
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_node_that_writes_to_another_agent_gets_a_warning_but_the_saver_does_not(writes, caplog):
+    async def tell_bob():
+        if writes:
+            await tallystick.current_run().agent.client.agent("bob").update({"told": True})
+
+    warn_once.cache_clear()
+    deploy(sequence(tell_bob))
+    outcome(job)
+    assert ("writes another agent" in caplog.text) == writes

@@ -249,3 +249,94 @@ async def test_an_edit_without_a_key_warns_after_a_lost_task(cluster, client, ha
 async def test_creating_a_context_from_json_says_what_to_do(cluster, client):
     with pytest.raises(tallystick.Invalid, match="must be a Yjs update"):
         await client.create_context("plan", seed={"notes": ""})
+
+
+@tallystick.workflow
+async def gains_a_lambda(agent):
+    if happened:
+        await agent.edit_context("plan", lambda plan: add_item("added", plan), key=happened[-1])
+    for _ in range(2):
+        await agent.edit_context("plan", lambda plan: add_item("first", plan), key="t1")
+    await agent.receive()
+    return (await agent.read_context("plan"))["items"]
+
+
+@simulated(contexts=True)
+async def test_two_lambdas_cannot_share_a_key(cluster, client):
+    async with client.worker(gains_a_lambda):
+        await has_status(run := await client.agent("ann").start(gains_a_lambda), "waiting")
+        happened.append("t1")
+        await client.agent("ann").send("go on")
+        with pytest.raises(tallystick.Invalid, match="a key of its own"):
+            await run.result()
+        happened.append("own")
+        await run.retry()
+        assert await run.result() == ["first", "first", "added"]
+
+
+@tallystick.workflow
+async def reads_in_step(agent):
+    @tallystick.step
+    async def poll_the_plan():
+        if content := await agent.read_context("plan"):
+            return content
+        await agent.edit_context("plan", partial(add_item, 1))
+        raise ConnectionError
+
+    return await poll_the_plan()
+
+
+@simulated(contexts=True)
+async def test_each_attempt_at_a_step_reads_anew(cluster, client):
+    await client.create_context("plan")
+    assert await client.agent("ann").run(reads_in_step) == {"items": [1]}
+
+
+@tallystick.workflow
+async def claims_on_board(agent, board):
+    await agent.claim("plan", board, "t1")
+
+
+@simulated(contexts=True)
+async def test_a_claim_needs_a_valid_name_of_a_board(cluster, client):
+    for board in ("", "b" * 129):
+        with pytest.raises(tallystick.Invalid, match="not a valid root name"):
+            await client.agent("ann").run(claims_on_board, board)
+
+
+@tallystick.workflow(strict=True)
+async def is_held_before_its_wait(agent):
+    try:
+        await agent.edit_context("plan", partial(add_item, len(happened)))
+        wait = agent.wait_for(agent.client.agent("bob"), path="/go", equals=1, timeout_s=60)
+        return (await asyncio.gather(wait, agent.receive()))[0]
+    finally:
+        await agent.edit_context("plan", partial(add_item, "ended"))
+
+
+async def held_run(client):
+    await has_status(run := await client.agent("ann").start(is_held_before_its_wait), "waiting")
+    happened.append("deployed")
+    await client.agent("ann").send("wake up")
+    await asyncio.sleep(20)
+    return run
+
+
+@simulated(contexts=True)
+async def test_a_value_that_comes_in_time_counts_for_a_held_run(cluster, client):
+    async with client.worker(is_held_before_its_wait):
+        run = await held_run(client)
+        await client.agent("bob").update({"go": 1})
+        await asyncio.sleep(400)
+        await run.resolve("keep")
+        assert await run.result() == 1
+
+
+@simulated(contexts=True)
+async def test_a_cancelled_strict_run_is_not_told_to_be_strict(cluster, client):
+    async with client.worker(is_held_before_its_wait):
+        await (run := await held_run(client)).cancel()
+        await has_status(run, "cancelled")
+        warnings = str((await run.info()).warnings)
+    assert "being cancelled" in warnings
+    assert "strict=True" not in warnings

@@ -77,3 +77,19 @@ async def test_a_tool_that_edits_an_open_context_gets_a_warning(cluster, client,
     pitfalls.warn_once.cache_clear()
     await client.agent("ann").run(edits_open_context_in_tool)
     assert "Use agent.edit_context" in caplog.text
+
+
+@tallystick.workflow
+async def writes_in_tool(agent, name, is_tool):
+    async def write():
+        await (agent.client.agent(name) if name else agent).append(tallystick.ops.increment("/count"))
+
+    await Loop("bot", "bot").call("tool/count", 1, write, ONE_ATTEMPT, is_tool=is_tool)
+
+
+@pytest.mark.parametrize(("name", "is_tool", "warns"), [("bob", True, True), ("bob", False, False), ("", True, False)])
+@simulated()
+async def test_a_tool_that_writes_to_another_agent_gets_a_warning(cluster, client, caplog, name, is_tool, warns):
+    pitfalls.warn_once.cache_clear()
+    await client.agent("ann").run(writes_in_tool, name, is_tool)
+    assert ("write twice" in caplog.text) == warns

@@ -27,8 +27,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-RESERVED: Final = "tallystick"
-"""Root that stores the kinds. Root names of programs can't start with it."""
+from tallystick._model.root_names import RESERVED as RESERVED
 
 _ROOTS: Final = "roots/"
 

@@ -24,6 +24,7 @@ import orjson
 import pycrdt
 
 from tallystick._model.json import JSON
+from tallystick._model.root_names import check_root_name
 from tallystick.contexts import typed_document
 from tallystick.contexts.typed_document import GroupOf, KeyIndex, RootT, SharedType, holds_characters, peek_root
 from tallystick.contexts.views.kinds import RESERVED, Kind, kinds_of, needs_exact_read, root_key
@@ -35,9 +36,6 @@ _PLAIN: Final = frozenset({type(None), bool, int, float, str, bytearray, list, d
 
 ABSENT: Final = object()
 """Result of `get_or_absent` for a missing key."""
-
-ROOT_NAME_CHARS: Final = 128
-"""Maximum length of a root name, in characters."""
 
 MapRoot = pycrdt.Map[object]
 ListRoot = pycrdt.Array[object]
@@ -98,19 +96,6 @@ class ReplicaAccess(Protocol):
     def unix_ms(self) -> int:
         """Return this machine's time in milliseconds since 1970."""
         ...
-
-
-def check_root_name(name: str) -> None:
-    """Raise `Invalid` (`INVALID_NAME`) unless the name can be used for a root."""
-    problem = ""
-    if not isinstance(name, str) or not 1 <= len(name) <= ROOT_NAME_CHARS:
-        problem = f"1 to {ROOT_NAME_CHARS} characters"
-    elif name.startswith(RESERVED):
-        problem = f"names that begin with {RESERVED!r} are reserved"
-    elif any("\ud800" <= character <= "\udfff" for character in name):
-        problem = "a lone surrogate is not valid text"
-    if problem:
-        raise Invalid(f"not a valid root name: {name!r:.80}: {problem}", reason=Reason.INVALID_NAME)
 
 
 def reserved_root(doc: Document) -> MapRoot:

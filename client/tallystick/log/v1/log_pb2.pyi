@@ -2230,6 +2230,7 @@ class SuspendRun(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
     WAKES_ON_FAILURE_FIELD_NUMBER: _builtins.int
+    KEEPS_CONDITIONS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     wake_unix_ms: _builtins.int
@@ -2238,6 +2239,7 @@ class SuspendRun(_message.Message):
     actor: _builtins.str
     ends: _builtins.int
     wakes_on_failure: _builtins.bool
+    keeps_conditions: _builtins.bool
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -2261,10 +2263,11 @@ class SuspendRun(_message.Message):
         actor: _builtins.str = ...,
         ends: _builtins.int = ...,
         wakes_on_failure: _builtins.bool = ...,
+        keeps_conditions: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "conditions", b"conditions", "ends", b"ends", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "target", b"target", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "conditions", b"conditions", "ends", b"ends", "epoch", b"epoch", "keeps_conditions", b"keeps_conditions", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "target", b"target", "wake_unix_ms", b"wake_unix_ms", "wakes_on_failure", b"wakes_on_failure", "wants_message", b"wants_message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,6 +21,32 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _BackupHold:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _BackupHoldEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BackupHold.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    BACKUP_HOLD_UNSPECIFIED: _BackupHold.ValueType  # 0
+    BACKUP_HOLD_BEGIN: _BackupHold.ValueType  # 1
+    BACKUP_HOLD_RENEW: _BackupHold.ValueType  # 2
+    """has no effect on a hold that has lapsed"""
+    BACKUP_HOLD_END: _BackupHold.ValueType  # 3
+    BACKUP_HOLD_ASK: _BackupHold.ValueType  # 4
+    """asks whether any member has a hold"""
+
+class BackupHold(_BackupHold, metaclass=_BackupHoldEnumTypeWrapper):
+    """A hold delays the answers to ReadForRun and EditForRun while a member copies its data."""
+
+BACKUP_HOLD_UNSPECIFIED: BackupHold.ValueType  # 0
+BACKUP_HOLD_BEGIN: BackupHold.ValueType  # 1
+BACKUP_HOLD_RENEW: BackupHold.ValueType  # 2
+"""has no effect on a hold that has lapsed"""
+BACKUP_HOLD_END: BackupHold.ValueType  # 3
+BACKUP_HOLD_ASK: BackupHold.ValueType  # 4
+"""asks whether any member has a hold"""
+Global___BackupHold: _TypeAlias = BackupHold  # noqa: Y015
+
 @_typing.final
 class JoinRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -1110,7 +1136,7 @@ class CompareContextsRequest(_message.Message):
     AFTER_GUID_FIELD_NUMBER: _builtins.int
     SKIPS_CONTENT_FIELD_NUMBER: _builtins.int
     BACKUP_NODE_ID_FIELD_NUMBER: _builtins.int
-    HAS_COPIED_FIELD_NUMBER: _builtins.int
+    BACKUP_HOLD_FIELD_NUMBER: _builtins.int
     list: _builtins.bool
     """list the documents under the prefixes instead of range digests"""
     guid: _builtins.bytes
@@ -1120,9 +1146,9 @@ class CompareContextsRequest(_message.Message):
     skips_content: _builtins.bool
     """with `guid`: no content digest, and a cheaper `digest` of another kind"""
     backup_node_id: _builtins.str
-    """If set, nothing is compared. This member is making a backup, so answers to ReadForRun and EditForRun must wait."""
-    has_copied: _builtins.bool
-    """with `backup_node_id`: the answers need not wait any longer"""
+    """with `backup_hold`: the member that is making a backup"""
+    backup_hold: Global___BackupHold.ValueType
+    """if set, nothing is compared"""
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Prefixes of the SHA-256 of a guid: at most 3 nibbles, one byte (0 to 15) each. An empty prefix matches all."""
@@ -1136,11 +1162,11 @@ class CompareContextsRequest(_message.Message):
         after_guid: _builtins.bytes = ...,
         skips_content: _builtins.bool = ...,
         backup_node_id: _builtins.str = ...,
-        has_copied: _builtins.bool = ...,
+        backup_hold: Global___BackupHold.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_guid", b"after_guid", "backup_node_id", b"backup_node_id", "guid", b"guid", "has_copied", b"has_copied", "list", b"list", "prefixes", b"prefixes", "skips_content", b"skips_content"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_guid", b"after_guid", "backup_hold", b"backup_hold", "backup_node_id", b"backup_node_id", "guid", b"guid", "list", b"list", "prefixes", b"prefixes", "skips_content", b"skips_content"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1154,10 +1180,13 @@ class CompareContextsReply(_message.Message):
     DOCUMENTS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     SEAL_FIELD_NUMBER: _builtins.int
+    IS_HELD_FIELD_NUMBER: _builtins.int
     RESTORING_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     seal: _builtins.int
     """with `guid`: position of the SealContext that this node has applied; 0: none"""
+    is_held: _builtins.bool
+    """with `backup_hold`: the hold has lasted until now"""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___RangeDigest]:
         """for each prefix, the non-empty ones of its 16 subranges"""
@@ -1175,11 +1204,12 @@ class CompareContextsReply(_message.Message):
         documents: _abc.Iterable[Global___DocumentDigest] | None = ...,
         more: _builtins.bool = ...,
         seal: _builtins.int = ...,
+        is_held: _builtins.bool = ...,
         restoring: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["documents", b"documents", "more", b"more", "ranges", b"ranges", "restoring", b"restoring", "seal", b"seal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["documents", b"documents", "is_held", b"is_held", "more", b"more", "ranges", b"ranges", "restoring", b"restoring", "seal", b"seal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,16 +2,18 @@
 
 A backup copies the documents first. A run that finished an edit between the two copies would never send it again, so
 a restored cluster would lack it. Without the answer, the run still has the update, and sends it after the restore.
+
+An answer needs a majority without a hold, and a backup needs a majority whose holds have lasted through both copies.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 
 from tallystick._rpc.cancellation import cancel_all
-from tallystick.errors import TallystickError
+from tallystick.errors import Reason, TallystickError, Unavailable
 from tallystick.peer.v1 import peer_pb2
 from tallystick_node.contexts.interfaces import Comparison
 from tallystick_node.contexts.limits import BACKUP_HOLD_S
@@ -21,52 +23,47 @@ class BackupHolds:
     """The holds on one node. Each member has at most one, which lapses unless that member renews it."""
 
     def __init__(self) -> None:
-        self._timers: dict[str, asyncio.TimerHandle] = {}
-        self._is_free = asyncio.Event()
-        self._is_free.set()
+        self._until_s: dict[str, float] = {}
 
-    def hold(self, node_id: str) -> None:
-        """Begin or renew the hold of a member."""
-        if timer := self._timers.get(node_id):
-            timer.cancel()
-        self._timers[node_id] = asyncio.get_running_loop().call_later(BACKUP_HOLD_S, self.release, node_id)
-        self._is_free.clear()
-
-    def release(self, node_id: str) -> None:
-        """End the hold of a member."""
-        if timer := self._timers.pop(node_id, None):
-            timer.cancel()
-        if not self._timers:
-            self._is_free.set()
-
-    async def wait(self) -> None:
-        """Return once there is no hold."""
-        while self._timers:
-            await self._is_free.wait()
+    def answer(self, action: peer_pb2.BackupHold.ValueType, node_id: str) -> bool:
+        """Carry out a member's request, and return the `is_held` of the reply."""
+        now_s = asyncio.get_running_loop().time()
+        self._until_s = {member: until_s for member, until_s in self._until_s.items() if until_s > now_s}
+        if action == peer_pb2.BACKUP_HOLD_ASK:
+            return bool(self._until_s)
+        is_held = self._until_s.pop(node_id, None) is not None or action == peer_pb2.BACKUP_HOLD_BEGIN
+        if is_held and action != peer_pb2.BACKUP_HOLD_END:
+            self._until_s[node_id] = now_s + BACKUP_HOLD_S
+        return is_held
 
 
 @asynccontextmanager
-async def holding(compare: Comparison, node_id: str, members: Collection[str]) -> AsyncGenerator[None]:
-    """Keep a hold on each member that answers, for as long as the block lasts."""
+async def holding(
+    compare: Comparison, node_id: str, voters: Callable[[], frozenset[str]], is_needed: Callable[[], bool]
+) -> AsyncGenerator[None]:
+    """Keep a hold on the voters. Raises `Unavailable` after the block if it is needed and no majority has kept it."""
 
-    async def tell(member: str, request: peer_pb2.CompareContextsRequest) -> None:
-        with suppress(TallystickError, TimeoutError):  # A backup must be possible while a member is down.
-            async with asyncio.timeout(BACKUP_HOLD_S / 5):
-                await compare(member, request)
+    async def tell(member: str, request: peer_pb2.CompareContextsRequest) -> str:
+        with suppress(TallystickError):  # A backup must be possible while a member is down.
+            return member if (await compare(member, request)).is_held else ""
+        return ""
 
-    async def tell_all(*, has_copied: bool) -> None:
-        request = peer_pb2.CompareContextsRequest(backup_node_id=node_id, has_copied=has_copied)
-        await asyncio.gather(*(tell(member, request) for member in sorted(members)))
+    async def tell_all(members: Collection[str], action: peer_pb2.BackupHold.ValueType) -> set[str]:
+        request = peer_pb2.CompareContextsRequest(backup_node_id=node_id, backup_hold=action)
+        return set(await asyncio.gather(*(tell(member, request) for member in sorted(members)))) - {""}
 
     async def renew() -> None:
         while True:
             await asyncio.sleep(BACKUP_HOLD_S / 5)
-            await tell_all(has_copied=False)
+            await tell_all(held, peer_pb2.BACKUP_HOLD_RENEW)
 
-    await tell_all(has_copied=False)
+    held = await tell_all(first_voters := voters(), peer_pb2.BACKUP_HOLD_BEGIN)
     renewing = asyncio.create_task(renew())
     try:
         yield
     finally:
         await cancel_all([renewing])
-        await tell_all(has_copied=True)
+        kept = await tell_all(held, peer_pb2.BACKUP_HOLD_END)
+    if is_needed() and any(2 * len(kept & each) <= len(each) for each in (first_voters, voters())):
+        message = f"node {node_id} lost contact with a majority, so its backup could lack edits of contexts: try again"
+        raise Unavailable(message, reason=Reason.BEHIND)

@@ -77,7 +77,7 @@ class ContextExchange:
         self._credentials = credentials
         self._rng = random.Random(dependencies.host.random_bytes(16))
         self._peers: dict[str, _Peer] = {}
-        self.backup_holds = BackupHolds()
+        self._holds = BackupHolds()
         self.restoring: Sequence[tuple[bytes, int]] = ()
         self._tasks = LongLivedTasks()
         self._worker = dependencies.worker_of()
@@ -145,9 +145,8 @@ class ContextExchange:
 
     async def compare_own(self, request: peer_pb2.CompareContextsRequest) -> peer_pb2.CompareContextsReply:
         """Answer a comparison request for this node. Raises as `DocumentWorker.ask`."""
-        if request.backup_node_id:
-            (self.backup_holds.release if request.has_copied else self.backup_holds.hold)(request.backup_node_id)
-            return peer_pb2.CompareContextsReply()
+        if action := request.backup_hold:
+            return peer_pb2.CompareContextsReply(is_held=self._holds.answer(action, request.backup_node_id))
         ranges = worker_pb2.Ranges(compare=request)
         seal = self._dependencies.seal_of(request.guid) if request.guid else 0
         restoring = {writer for guid, writer in self.restoring if guid == request.guid}

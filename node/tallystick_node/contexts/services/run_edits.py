@@ -46,7 +46,6 @@ class RunEditService:
         fetch: merges the edits of a document that another member has now.
         voters: returns the ids of the current voters.
         version: returns the newest peer version that every member reads.
-        after_backups: returns once no member is copying its data for a backup.
     """
 
     def __init__(
@@ -58,22 +57,26 @@ class RunEditService:
         fetch: Callable[[str, ContextId], Awaitable[None]],
         voters: Callable[[], frozenset[str]],
         version: Callable[[], int],
-        after_backups: Callable[[], Awaitable[None]],
     ) -> None:
-        self._after_backups = after_backups
         self._registry, self._documents, self._hub = registry, documents, hub
         self._compare, self._fetch, self._voters, self._version = compare, fetch, voters, version
         self._turns, self._queries = KeyedLocks(), DocumentQueries(hub)
 
+    def is_available(self) -> bool:
+        """Return whether all members know these calls."""
+        return self._version() >= Since.RUN_EDITS
+
     async def read(
         self, request: context_pb2.ReadForRunRequest, caller: Caller
     ) -> tuple[ContextRecord, list[ResponsePart]]:
-        """Return what the caller's replica lacks of the document that a majority has.
+        """Return what the caller's replica lacks of the document that a majority has, or no parts during a backup.
 
         Raises:
             NotFound: the context does not exist.
             Unavailable: no majority answers, or the document is being compacted.
         """
+        if await self._is_held(self._hub.node_id):
+            return await self._newest(request.context, caller), []
         async with self.agreed(request.context, caller) as record:
             document = ContextId(record.guid, record.epoch)
             is_same = ContextId(request.guid, request.epoch) == document
@@ -81,8 +84,7 @@ class RunEditService:
             parts = await self._queries.run_updates(document, known, after)
             if after and parts[0].cursor.log != request.log:  # The number belongs to another node's log.
                 parts = await self._queries.run_updates(document, known, 0)
-        await self._after_backups()
-        return record, parts
+        return record, parts if await self._is_free_of_backups() else []
 
     @contextlib.asynccontextmanager
     async def agreed(self, ref: context_pb2.ContextRef, caller: Caller) -> AsyncGenerator[ContextRecord]:
@@ -137,15 +139,30 @@ class RunEditService:
             if error.reason is Reason.CONTEXT_SEALED:
                 raise
             raise Undecided(error.message) from error
-        await self._after_backups()
+        if not await self._is_free_of_backups():
+            return context_pb2.RUN_EDIT_OUTCOME_DELAYED
         if merged.lacks_state_vector:
             return context_pb2.RUN_EDIT_OUTCOME_UNKNOWN
         return context_pb2.RUN_EDIT_OUTCOME_OUTDATED if merged.is_unconverted else context_pb2.RUN_EDIT_OUTCOME_STORED
 
+    async def _is_free_of_backups(self) -> bool:
+        """Return whether a majority has no hold. Any backup then either has this call's edits, or lacks its result."""
+        holds = [await self._is_held(self._hub.node_id)]
+
+        async def answers(voter: str) -> bool:
+            holds.append(await self._is_held(voter))
+            return True
+
+        return await self._holds_for_majority(answers) and not any(holds)
+
+    async def _is_held(self, node_id: str) -> bool:
+        request = peer_pb2.CompareContextsRequest(backup_hold=peer_pb2.BACKUP_HOLD_ASK)
+        return (await self._compare(node_id, request)).is_held
+
     async def _newest(self, ref: context_pb2.ContextRef, caller: Caller) -> ContextRecord:
         newest = ReadOptions(Consistency.LINEARIZABLE, 0, caller.timeout_s)
         record = await self._registry.describe(ref.namespace, ref.name, newest)
-        if self._version() < Since.RUN_EDITS:
+        if not self.is_available():
             message = "a workflow can read and edit contexts only once all nodes are upgraded to this version"
             raise upgrade_needed(message)
         return record

@@ -179,7 +179,7 @@ class SuspendRun:
     Attributes:
         wake_unix_ms: the earliest time that it waits for, or `NEVER`.
         questions, runs: the ids of its questions, and the numbers of the runs that it waits for.
-        conditions: the texts of its `Condition`s.
+        conditions: the texts of its `Condition`s. They replace the earlier ones, unless `keeps_conditions` is set.
         knows_cancel: its code has been given the cancel. Otherwise a cancel makes it due at once.
         ends: so many of `runs` must end to wake it; 0 means 1. With `wakes_on_failure`, one without a result is enough.
     """
@@ -197,6 +197,7 @@ class SuspendRun:
     ends: int = 0
     wakes_on_failure: bool = False
     conditions: tuple[str, ...] = ()
+    keeps_conditions: bool = False
 
     def check(self) -> None:
         check_agent(self.target)
@@ -474,6 +475,8 @@ def suspend(tables: Tables, command: SuspendRun) -> Applied:
         run = run._replace(status=RunStatus.QUEUED, due_unix_ms=now)
     else:
         run = run._replace(status=RunStatus.WAITING, due_unix_ms=due_unix_ms, has_timer=True)
+        if command.keeps_conditions:
+            waits += [each for each in tables.workflows.waits(run.number) if each.kind is WaitKind.VALUE]
         tables.workflows.save_waits(run, [each for each in waits if each not in over])
         mark = (ends_left, int(command.wakes_on_failure)) if ends_left > 1 else ()
         tables.workflows.save_mark(run, Mark.ENDS_LEFT, mark)
