@@ -204,7 +204,15 @@ def test_a_subagent_without_the_capability_gets_no_key_but_the_tool_around_it_do
     assert list(world.bank.values()) == [9]
 
 
-def test_a_replay_counts_the_usage_that_subagents_share():
+def test_a_subagent_that_no_budget_counts_gets_a_warning(caplog):
+    async def delegate(ctx: RunContext) -> str:
+        return (await Agent("test").run("think", usage=ctx.usage)).output
+
+    execute(lambda _: answer(Agent("test", name="lax", tools=[delegate], capabilities=[TallystickDurability()])))
+    assert "agent 'lax' has requests from elsewhere" in caplog.text
+
+
+def test_a_replay_counts_the_usage_that_subagents_share(caplog):
     seen = []
 
     async def shared(ctx: RunContext) -> str:
@@ -218,6 +226,7 @@ def test_a_replay_counts_the_usage_that_subagents_share():
 
     execute(body)
     assert [(each.requests, each.tool_calls, each.total_tokens) for each in seen] == [(6, 5, seen[0].total_tokens)] * 2
+    assert "from elsewhere" not in caplog.text
 
 
 @pytest.mark.parametrize(("wrap", "kind"), [(lambda it: it, ModelHTTPError), (FallbackModel, FallbackExceptionGroup)])

@@ -156,8 +156,10 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         around, key = _RUNNING.get(), (ctx.metadata or {}).get(_KEY)
         with open_loop(self.name, key, f'metadata={{"{_KEY}": ...}}', task=_CALLER.get(), prompt=ctx.prompt) as loop:
             _RUNNING.set(_AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
+            counted = RunUsage(requests=ctx.usage.requests)
             try:
-                result = await super().wrap_run(ctx, handler=handler)
+                with _loops.tallying(ctx.usage, counted.incr):
+                    result = await super().wrap_run(ctx, handler=handler)
             except UnexpectedModelBehavior as error:
                 await loop.withdraw_text(only_last=True)
                 await loop.reject(
@@ -166,6 +168,11 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                 raise
             finally:
                 _RUNNING.set(around)
+            if around is None and ctx.usage.requests > counted.requests:
+                warn_once(
+                    f"the usage of agent {self.name!r} has requests from elsewhere. If a subagent has made them, give "
+                    "it its own TallystickDurability(), or no limit or budget counts its calls"
+                )
             fields = "timestamp", "record_id", "run_id", "conversation_id"  # The ids can't change while the agent runs.
             if "run_id" in restore_stamps(loop, 0, result.new_messages(), *fields):
                 _REORDERED.add(loop.scope)
