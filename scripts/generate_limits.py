@@ -73,7 +73,7 @@ PUBLIC: Final[dict[str, dict[str, str]]] = {
     },
     "Limits across workers": {
         "tallystick._model.limit": """LIMIT_NAME_BYTES LIMIT_CONCURRENCY LIMIT_PERIOD_S RATE_GRANT_MS RUN_PLACES
-            PARKED_RUNS""",
+            PERMIT_THREAD_S PARKED_RUNS""",
         _CORE: "PERMITS PERMITS_OF_RUN RATE_KEYS PERMIT_OFFER_MS",
     },
     "Workflows in the client": {

@@ -22,6 +22,9 @@ LIMIT_PERIOD_S: Final = 366 * 86400
 RATE_GRANT_MS: Final = 1000
 """A permit of a `Limit` with a rate is void unless it is used within this time."""
 
+PERMIT_THREAD_S: Final = 600
+"""How long an attempt that has failed or timed out keeps its permit for a thread that it has started."""
+
 RUN_PLACES: Final = 32
 """Waits for permits, from different blocks or steps of one run, that are checked for deadlocks at a time."""
 

@@ -17,7 +17,8 @@ Read `replay.py` first: it has the path that every call takes. The other modules
     the decorator   step_decorator, step_function, step_types, state
     its values      json_conversion, shapes, losses, previews
     its attempts    retry, http_errors
-    a run           lifecycle (begins and ends it), scope, current, threads, lease, pause, pitfalls (warnings)
+    a run           lifecycle (begins and ends it), scope, current, threads, spare_threads, lease, pause,
+                    pitfalls (warnings)
     its calls       run (steps and recorded calls), once_per, asking, questions, child_runs, races, contestants
     continuing it   identity (stored names), equal_calls, failures, stored_errors, notes, recorded_arguments
     changed code    stored_calls, lasting, former_calls, divergence, candidates, mix_ups

@@ -11,13 +11,14 @@ import asyncio
 import math
 from collections import Counter, OrderedDict
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
-from tallystick._model.limit import LIMIT_CONCURRENCY, RATE_GRANT_MS, RUN_PLACES, Limit, circle_at
+from tallystick._model.limit import LIMIT_CONCURRENCY, PERMIT_THREAD_S, RATE_GRANT_MS, RUN_PLACES, Limit, circle_at
 from tallystick._model.log import Consistency
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.watch import follow
@@ -31,6 +32,7 @@ from tallystick.runs.parents_place import ParentsPlace
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import refused_by_older_nodes
 from tallystick.runs.scope import INLINE_CALL, outside_runs
+from tallystick.runs.spare_threads import spare_threads
 from tallystick.runs.state_turns import MustGiveWayError, StateTurns
 from tallystick.v1 import permit_pb2 as pb
 
@@ -58,6 +60,7 @@ class Permit:
         awaited: the runs that the code waits for under it.
         task: the one that has entered its block, if that belongs to a workflow's own code.
         can_move: says whether its wait in a task of a graph may continue on another worker.
+        jobs: what threads of the default pool are doing under it.
     """
 
     owner: Permits
@@ -75,6 +78,7 @@ class Permit:
     has_unsent_waits: bool = False
     task: object = None
     can_move: Callable[[], bool] | None = None
+    jobs: set[Future[object]] = field(default_factory=set)
 
     @property
     def queue(self) -> tuple[str, str, str]:
@@ -92,6 +96,7 @@ class Permits:
         self._run, self._writer = run, cast("AgentLog", run.replay.log).writer
         self._calls, self.ref = self._writer.calls, self._writer.ref
         self._lines: dict[object, OrderedDict[Call, asyncio.Event]] = {}
+        self._spare_threads = spare_threads(run.loop)
         self.state_turns: Final = StateTurns()
         self._attempts, self._requests = KeyedLocks(), asyncio.Semaphore(_OPEN_REQUESTS)
         self._sending: dict[object, asyncio.Task[None]] = {}
@@ -136,7 +141,8 @@ class Permits:
         if permit.is_held or permit.is_over:
             return
         scope = call.caller.scope
-        with ExitStack() as clocks:
+        may_block_thread = call.caller.is_thread or permit.can_move is not None  # A graph's call may come from one.
+        with self._spare_threads.waiting() if may_block_thread else nullcontext(), ExitStack() as clocks:
             for each in (*scope.chain, *(scope.run.payer.chain if scope.run.payer else ())):
                 if each.clock:
                     clocks.enter_context(each.clock.stopped())
@@ -146,6 +152,20 @@ class Permits:
                 if error.reason is not Reason.RUN_CIRCLE or not await self._let_blocks_end(permit, call):
                     raise
                 await self._queue_for(permit, call)
+        self._spare_threads.holding_scopes.update(scope.chain if permit.can_move else ())  # `AROUND` lacks these.
+
+    async def wait_for_threads(self) -> None:
+        """Delay the end of a failed attempt, which releases its permit, while its threads are still at work."""
+        permit, until_s = AROUND.get()[-1], self._run.loop.time() + PERMIT_THREAD_S
+        while permit.limit.concurrency and (job := self._open_job(permit)):
+            (ended := asyncio.wrap_future(job)).add_done_callback(lambda done: done.cancelled() or done.exception())
+            await asyncio.wait([ended], timeout=until_s - self._run.loop.time())
+            if not job.done():
+                warn_once(f"a thread of a failed step hangs, so it no longer counts for limit {permit.limit.name!r}")
+                return
+
+    def _open_job(self, permit: Permit) -> Future[object] | None:
+        return next(iter(permit.jobs.copy()), None)
 
     async def _let_blocks_end(self, _permit: Permit, _call: Call, /) -> bool:
         """Wait for the blocks around a background task, and return whether it did. Only a workflow can do that."""

@@ -545,6 +545,8 @@ class Replay:
         try:
             result = await (self.control.attempt(call, inner, function) if self.control else function())
         except Exception as error:
+            if call.is_limited and self.permits:
+                await self.permits.wait_for_threads()
             call.to_forget = self.to_try_again(inner, error)
             raise
         except asyncio.CancelledError as error:

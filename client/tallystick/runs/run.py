@@ -34,7 +34,7 @@ from tallystick.runs.replay import Call, Invoke, Replay
 from tallystick.runs.retry import GiveUp, exit_as_error
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
 from tallystick.runs.step_function import StepCall, StepFunction
-from tallystick.runs.threads import POOL_TASK, ThreadCancels
+from tallystick.runs.threads import HAS_LIMITED_STEPS, POOL_TASK, ThreadCancels
 
 
 class Run:
@@ -86,6 +86,10 @@ class Run:
         self._has_steps = False
         self._own_use = ""
         self._has_state = asyncio.Lock()
+        if HAS_LIMITED_STEPS.is_set():
+            from tallystick.runs.spare_threads import spare_threads
+
+            spare_threads(self.loop)
 
     # Steps
 

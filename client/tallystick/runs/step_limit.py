@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from tallystick._model.limit import Limit, checked_key, checked_units
 from tallystick.errors import Invalid
+from tallystick.runs.threads import HAS_LIMITED_STEPS
 
 if TYPE_CHECKING:
     from tallystick.runs.replay import Call
@@ -22,6 +23,9 @@ class StepLimit:
     limit: Limit
     key: str | Callable[..., object] | None = None
     units: str | Callable[..., float] | float | None = None
+
+    def __post_init__(self) -> None:
+        HAS_LIMITED_STEPS.set()
 
     def problem(self, parameters: Collection[str]) -> str | None:
         """Return what is wrong with the options, to follow the name of the step; None if they are valid."""

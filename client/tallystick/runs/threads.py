@@ -22,14 +22,15 @@ ResultT = TypeVar("ResultT")
 
 _REMEDY: Final = "Use `agent.executor()` as the pool, or `asyncio.to_thread` in async code"
 
+HAS_LIMITED_STEPS: Final = threading.Event()
+"""Set once the program has declared a limited step. Its runs then need `spare_threads.py` from their start."""
+
 _open_runs: Final[dict[object, frozenset[threading.Thread]]] = {}
 """For each run that is open in this process, the threads that existed when it began."""
 
 
 class PoolTask:
     """Identifies one call of `RunExecutor.submit`, or another thread on which an async workflow calls steps."""
-
-    has_own_pool = False
 
 
 POOL_TASK: Final[ContextVar[PoolTask | None]] = ContextVar("tallystick_pool_task", default=None)
@@ -57,7 +58,6 @@ class ThreadCancels:
     def new_task(self, pool: object = None) -> PoolTask:
         """Return a task that the calling code starts."""
         task, parent = PoolTask(), POOL_TASK.get()
-        task.has_own_pool = pool is not None
         if self.error is None:
             self._earlier.update(filter(None, (task, pool)))
         elif self.is_due(parent) or (pool in self._earlier and parent not in self._taken):

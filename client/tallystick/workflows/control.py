@@ -12,7 +12,6 @@ from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.runs.identity import ASK, LIMIT
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races import FIRST
 from tallystick.runs.replay import Call
 from tallystick.runs.retry import exit_as_error, mark_ordinary
@@ -133,13 +132,6 @@ class WorkflowControl:
                 exit_as_error(call.label) if is_parallel else nullcontext(),
             ):
                 result = await function()
-        except TimeoutError:
-            if call.is_limited and self._cancellation.open_job(call.name):
-                warn_once(
-                    f"step {call.label} has timed out, but its thread continues without a permit and may exceed the "
-                    "limit. Give the request in that thread a shorter timeout"
-                )
-            raise
         finally:
             if is_over_budget and call.name in self._paid:
                 self._delays.count_late_spending(call)

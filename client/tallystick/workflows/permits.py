@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
+from concurrent.futures import Future
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
@@ -16,7 +17,6 @@ from tallystick.runs.permits import Look, Permit, Permits, listed
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
-from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import permit_pb2 as pb
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.store import WorkflowStore
@@ -61,12 +61,15 @@ class WorkflowPermits(Permits):
 
     def release(self, permit: Permit) -> None:
         """A cancelled step keeps its permit while a thread that it has started is still at work."""
-        if permit.is_held and permit.number and (job := self._cancellation.open_job(permit.name)):
+        if permit.is_held and permit.number and (job := self._open_job(permit)):
             job.add_done_callback(lambda _: self._release_from_thread(permit))
         else:
             super().release(permit)
             if ended := self._outlasted.pop(permit, None):
                 ended.set()
+
+    def _open_job(self, permit: Permit) -> Future[object] | None:
+        return self._cancellation.open_job(permit.name)
 
     async def _let_blocks_end(self, permit: Permit, call: Call, /) -> bool:
         if call.caller.scope.inside or call in self.state_turns:
@@ -119,11 +122,6 @@ class WorkflowPermits(Permits):
         wait = Wait(
             call.name, None, is_inside, is_at_limit=True, is_behind_block=is_behind_block, can_move=permit.can_move
         )
-        if call.caller.is_thread and (task := POOL_TASK.get()) and not task.has_own_pool:
-            warn_once(
-                f"a thread waits for limit {permit.limit.name!r}. If such threads fill the pool of asyncio.to_thread, "
-                "other runs are delayed or hang. Put the limit on an `async def` step that calls asyncio.to_thread"
-            )
         if not permit.outlasts_lease:
             self._steps.add(wait)
         if place and not (place.should_stay or self._parents_place):  # Only a child that is awake can lend that place.

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import tallystick
 import tallystick.sync
 import tallystick.testing
-from tallystick.runs.pitfalls import warn_once
+from tallystick.runs import permits
 from tests.wait import WITHIN_S, until, until_sync
 
 pytestmark = pytest.mark.slow
@@ -77,6 +78,12 @@ def test_the_test_kit_waits_for_no_rate(function):
 _has_begun, _was_cancelled, _may_end = threading.Event(), threading.Event(), threading.Event()
 
 
+@pytest.fixture(autouse=True)
+def _clear_events():
+    for event in _has_begun, _was_cancelled, _may_end:
+        event.clear()
+
+
 @tallystick.step(limit=MUTEX)
 async def on_a_thread():
     await asyncio.to_thread(lambda: _has_begun.set() or _may_end.wait(WITHIN_S))
@@ -122,38 +129,70 @@ def test_a_thread_under_all_permits_is_refused():
         tallystick.testing.run(nesting_on_a_thread)
 
 
+@tallystick.step(limit=MUTEX)
+def echo_in_turn(number):
+    return number
+
+
 @tallystick.workflow
-async def borrowing_a_thread(agent):
-    await asyncio.to_thread(under_its_own_limit)
+async def filling_the_pool(agent):
+    is_held, is_full = asyncio.Event(), asyncio.Event()
+
+    async def fill():
+        await is_held.wait()
+        waiters = asyncio.gather(*(asyncio.to_thread(echo_in_turn, number) for number in range(5)))
+        is_full.set()
+        return await waiters
+
+    filling = asyncio.create_task(fill())
+    async with agent.limit(MUTEX):
+        is_held.set()
+        await is_full.wait()
+        with pytest.raises(ZeroDivisionError):
+            await asyncio.to_thread(divmod, 1, 0)
+    return await filling
 
 
-async def test_a_wait_in_the_shared_pool_gets_a_warning(tmp_path, caplog):
-    async def hold(agent):
-        async with agent.limit(NESTED):
-            await agent.client.agent("b").start(borrowing_a_thread, id="r")
-            await until(lambda: "a thread waits for limit 'nested'" in caplog.text)
-
-    warn_once.cache_clear()
-    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client, client.worker(borrowing_a_thread):
-        await client.agent("a").run(hold)
-        await client.agent("b").get_run("r").result(timeout_s=WITHIN_S)
+@pytest.mark.parametrize("function", [filling_the_pool, filling_the_pool.function], ids=["workflow", "plain"])
+async def test_a_holder_gets_a_thread_though_waiters_fill_the_pool(tmp_path, function):
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
+    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client, asyncio.timeout(WITHIN_S):
+        assert await client.agent("a").run(function) == [0, 1, 2, 3, 4]
+    await until(lambda: not any(each.name.startswith("tallystick-spare") for each in threading.enumerate()))
 
 
-@tallystick.step(limit=MUTEX, timeout_s=0.01, attempts=1, identified_by=())
-async def late_on_a_thread(pool, may_end):
-    await asyncio.shield(asyncio.wrap_future(pool.submit(may_end.wait, WITHIN_S)))
+@tallystick.step(limit=MUTEX, timeout_s=0.01, attempts=1)
+async def late_on_a_thread():
+    job = asyncio.get_running_loop().run_in_executor(None, lambda: _has_begun.set() or _may_end.wait(WITHIN_S))
+    assert _has_begun.wait(WITHIN_S)
+    try:
+        await job
+    finally:
+        _was_cancelled.set()
 
 
 @tallystick.workflow
 async def outlasting_a_timeout(agent):
-    may_end = threading.Event()
-    with agent.executor(1) as pool:
-        with pytest.raises(TimeoutError):
-            await late_on_a_thread(pool, may_end)
-        may_end.set()
+    with pytest.raises(TimeoutError):
+        await late_on_a_thread()
 
 
-async def test_a_thread_that_outlasts_its_permit_gets_a_warning(tmp_path, caplog):
+@pytest.mark.parametrize("function", [outlasting_a_timeout, outlasting_a_timeout.function], ids=["workflow", "plain"])
+async def test_a_thread_that_outlasts_its_timeout_keeps_the_permit(tmp_path, function):
+    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
+        run = asyncio.create_task(client.agent("a").run(function))
+        await until(_was_cancelled.is_set)
+        for _ in range(3):  # The attempt would have ended during these commits.
+            await client.agent("b").start("unknown")
+        holders = [each.agent async for each in client.permits() if each.is_held]
+        _may_end.set()
+        await run
+    assert holders == ["a"]
+
+
+async def test_a_thread_that_hangs_loses_its_permit(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(permits, "PERMIT_THREAD_S", 0.01)
     async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
         await client.agent("a").run(outlasting_a_timeout)
-    assert "its thread continues without a permit" in caplog.text
+        _may_end.set()
+    assert "no longer counts for limit 'mutex'" in caplog.text

@@ -1,0 +1,93 @@
+"""Keeps threads that wait for permits from blocking the default pool of an event loop, which the holders may need."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import copy_context
+from typing import Any, Final
+from weakref import WeakSet, WeakValueDictionary
+
+from tallystick.runs.current import CURRENT
+from tallystick.runs.limit_block import AROUND
+
+_TAKEN: Final = object()
+_of_loop: Final[WeakValueDictionary[int, SpareThreads]] = WeakValueDictionary()
+
+
+def spare_threads(loop: asyncio.AbstractEventLoop) -> SpareThreads:
+    """Return the spare threads of a loop. The first call wraps its `run_in_executor`."""
+    return _of_loop.get(id(loop)) or _of_loop.setdefault(id(loop), SpareThreads(loop))
+
+
+class SpareThreads:
+    """While a thread waits for a permit, each run and each holder has one more thread for its queued jobs."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.holding_scopes: Final = WeakSet[object]()
+        self._plain, self._waiters = loop.run_in_executor, 0
+        self._offers: dict[object, Callable[[], object]] = {}
+        self._pools = WeakValueDictionary[object, ThreadPoolExecutor]()
+        vars(loop)["run_in_executor"] = self._run_in_executor
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Count the block as the wait of a thread."""
+        self._waiters += 1
+        try:
+            self._make_offers()
+            yield
+        finally:
+            self._waiters -= 1
+
+    def _make_offers(self) -> None:
+        for job in list(self._offers) if self._waiters else ():
+            self._offers.pop(job)()
+
+    def _run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+        if executor is not None:
+            return self._plain(executor, func, *args)
+        scope, around, context, job = CURRENT.get(), AROUND.get(), copy_context(), Future[object]()
+        unclaimed, jobs = {job: True}, around[-1].jobs if around else set()
+
+        def run_once() -> object:
+            if not unclaimed.pop(job, False):
+                return _TAKEN
+            jobs.add(job)
+            try:
+                return func(*args)
+            finally:
+                jobs.discard(job)
+                job.set_result(None)
+
+        first = self._plain(None, run_once)
+        if not unclaimed:
+            return first
+        result, owner = first.get_loop().create_future(), scope if scope in self.holding_scopes else scope and scope.run
+
+        def offer() -> None:
+            if unclaimed:
+                pool = self._pools.setdefault((owner, around), ThreadPoolExecutor(1, "tallystick-spare"))
+                _forward(context.run(lambda: self._plain(pool, run_once)), result)
+                result.add_done_callback(lambda _: pool)  # The thread ends once no job refers to its pool.
+
+        _forward(first, result)
+        self._offers[job] = offer
+        result.add_done_callback(lambda _: self._offers.pop(job, None))
+        self._make_offers()
+        return result
+
+
+def _forward(source: asyncio.Future[Any], result: asyncio.Future[Any]) -> None:
+    def finish(_: object) -> None:
+        if source.cancelled() or result.done():
+            result.cancel()
+        elif (error := source.exception()) is not None:
+            result.set_exception(error)
+        elif source.result() is not _TAKEN:
+            result.set_result(source.result())
+
+    source.add_done_callback(finish)
+    result.add_done_callback(lambda _: source.cancel())
