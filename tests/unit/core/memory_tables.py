@@ -325,6 +325,7 @@ class MemoryTables:
             unended=lambda *_: (),
             run_with_token=lambda token: None,
             keys_of=lambda *_: (),
+            collectors=lambda target: (),
             count_rows=lambda *_: 0,
         )
         self.last_log = 0
