@@ -383,7 +383,6 @@ class RunResponse(_message.Message):
     HAS_CALLER_FIELD_NUMBER: _builtins.int
     CAN_WAIT_FOR_VALUES_FIELD_NUMBER: _builtins.int
     CAN_CANCEL_DESCENDANTS_FIELD_NUMBER: _builtins.int
-    HAS_OTHER_BUDGET_FIELD_NUMBER: _builtins.int
     now_unix_ms: _builtins.int
     is_paused: _builtins.bool
     """the store was restored, and its runs have not been resumed"""
@@ -400,8 +399,6 @@ class RunResponse(_message.Message):
     """all nodes know `SuspendRunRequest.conditions`"""
     can_cancel_descendants: _builtins.bool
     """all nodes know `CancelRunRequest.descendants`"""
-    has_other_budget: _builtins.bool
-    """of StartRun: the run existed, and lacks the budget of the request"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -420,11 +417,10 @@ class RunResponse(_message.Message):
         has_caller: _builtins.bool = ...,
         can_wait_for_values: _builtins.bool = ...,
         can_cancel_descendants: _builtins.bool = ...,
-        has_other_budget: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "can_cancel_descendants", b"can_cancel_descendants", "can_wait_for_values", b"can_wait_for_values", "has_caller", b"has_caller", "has_later_writes", b"has_later_writes", "has_other_budget", b"has_other_budget", "header", b"header", "is_paused", b"is_paused", "is_time_unknown", b"is_time_unknown", "now_unix_ms", b"now_unix_ms", "replayed", b"replayed", "run", b"run"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "can_cancel_descendants", b"can_cancel_descendants", "can_wait_for_values", b"can_wait_for_values", "has_caller", b"has_caller", "has_later_writes", b"has_later_writes", "header", b"header", "is_paused", b"is_paused", "is_time_unknown", b"is_time_unknown", "now_unix_ms", b"now_unix_ms", "replayed", b"replayed", "run", b"run"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -459,9 +459,6 @@ async def run_here(
         elif started.status == workflow_pb2.RUN_STATUS_QUEUED and not started.ready_unix_ms:
             text = "agent.run waits until the lease of agent %s is released. If the caller holds it, that never happens"
             logger.warning(text, agent)
-        if answer.has_other_budget and not started.ended_unix_ms:
-            text = "run %s of agent %s was started earlier, so the new budget doesn't apply. Start a new run to use it"
-            logger.warning(text, started.id, agent)
         if answer.has_caller:
             logger.warning(_SHARED, started.id, agent)
         handle = _RunHere(store, open_log(store, agent), started.id)

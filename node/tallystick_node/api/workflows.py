@@ -122,10 +122,6 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             number = response.run.number
             response.at_unix_ms = max(self._read(lambda: self._rows.mark(number, records.Mark.AT)), default=0)
             response.has_caller = number in self._callers
-        if request.budget and (response.replayed or response.run.id != request.id):
-            response.has_other_budget = self._read(
-                partial(budgets.differs, self._rows, response.run.number, request.budget)
-            )
         return response
 
     @calls.unary

@@ -312,12 +312,25 @@ async def test_a_deploy_changes_the_declared_budget_of_a_schedule(cluster, clien
     assert happened == ["paid", "cleanup"]
 
 
+@tallystick.workflow(budget={"dollars": 4})
+async def failing_midway(agent):
+    for number in range(10):
+        await paid_call(1)
+        if number == 1 and "mended" not in happened:
+            raise LookupError
+
+
 @simulated()
-async def test_a_budget_that_comes_too_late_for_a_run_gets_a_warning(cluster, client, caplog):
-    for dollars, warnings in (3, 0), (3.0, 0), (1, 1):
-        with pytest.raises(ValueError):  # noqa: PT011
-            await client.agent("a").run(spender.with_options(budget={"dollars": dollars}), calls=0, fails=True)
-        assert caplog.text.count("the new budget doesn't apply") == warnings
+async def test_a_continued_run_gets_the_new_budget(cluster, client):
+    for dollars, paid in (1, 2), (3, 3), (6, 6):
+        agent = client.agent(f"a{dollars}")
+        happened.clear()
+        with pytest.raises(LookupError):
+            await agent.run(failing_midway)
+        happened.append("mended")
+        with pytest.raises(tallystick.RunCancelled, match=f"budget of {dollars} dollars"):
+            await agent.run(failing_midway.with_options(budget={"dollars": dollars}))
+        assert happened.count("paid") == paid
 
 
 @tallystick.workflow(budget={"dollars": 1, "input_tokens": 1, "euros": 1})

@@ -51,10 +51,13 @@ def grant(rows: WorkflowTables, run: RunRecord, text: bytes) -> None:
         rows.save_budget(Budget(run.number, text, is_tightest=bool(tighter)))
 
 
-def differs(rows: WorkflowTables, number: int, text: bytes) -> bool:
-    """Return whether a run has other amounts than those in this text."""
-    budget = rows.budget(number)
-    return bool(orjson.loads(text) != (budget.amounts if budget else {}))
+def change(tables: Tables, run: RunRecord, text: bytes, now: int) -> tuple[Event, ...]:
+    """Give another budget to a run that can continue. Its usage so far counts, and a budget that has run out stays."""
+    rows, can_continue = tables.workflows, run.status is RunStatus.FAILED or not run.status.has_ended
+    if not (text and can_continue) or ((old := rows.budget(run.number)) and (old.spent or old.text == text)):
+        return ()
+    rows.save_budget(budget := Budget(run.number, text, is_tightest=bool(orjson.loads(text))))
+    return tuple(enforce(tables, run, budget, now))
 
 
 def covering(rows: WorkflowTables, run: RunRecord) -> list[tuple[RunRecord, Budget]]:

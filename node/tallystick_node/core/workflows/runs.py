@@ -336,7 +336,8 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
                 reason=Reason.KEY_REUSED,
                 metadata={"run": command.id},
             )
-        return Applied(RunsResult((known,), replayed=True))
+        budget = command.budget if command.reserves else b""  # Only `Agent.run` continues the run that it finds.
+        return Applied(RunsResult((known,), replayed=True), budgets.change(tables, known, budget, now))
     writer = checks.find_writer(tables, target.namespace, command.for_run)
     if command.continues and (continued := _continue(tables, command, fingerprint)) is not None:
         return continued
@@ -685,7 +686,7 @@ def _continue(tables: Tables, command: StartRun, fingerprint: bytes) -> Applied 
         rows.save_mark(run, Mark.RESERVED, [run.claims])
         run = run._replace(ready_unix_ms=run.ready_unix_ms and max(run.ready_unix_ms, command.time_unix_ms))
     rows.save_run(run)
-    return applied
+    return Applied(applied.outcome, budgets.change(tables, run, command.budget, command.time_unix_ms))
 
 
 def _inherited_cancel(tables: Tables, command: StartRun) -> Cancel:
