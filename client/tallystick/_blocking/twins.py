@@ -2268,7 +2268,7 @@ class SyncAgent:
         """In a workflow, return the content of a shared context as JSON.
 
         The content has every edit that a majority of the nodes had before the call, whichever run has made it.
-        A replay gets the same content, but each attempt at a step reads anew.
+        A replay gets the same content, but each attempt at a step reads again.
 
         Example:
             findings = (agent.read_context("plan"))["findings"]

@@ -82,7 +82,7 @@ class RunEdits:
                 return await current()
 
         scope = cast("Scope", CURRENT.get())
-        if not scope.may_suspend:  # Each attempt at a step reads anew, as it does with the agent's own state.
+        if not scope.may_suspend:  # Each attempt at a step reads again, as it does with the agent's own state.
             return cast("dict[str, JSON]", await on_loop(execution.run.loop, in_step))
         content = await execution.run.call(scope, READ_CONTEXT, [name, key], make)
         _warn_after_lost_claim(execution, name, key)

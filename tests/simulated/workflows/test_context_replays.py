@@ -287,7 +287,7 @@ async def reads_in_step(agent):
 
 
 @simulated(contexts=True)
-async def test_each_attempt_at_a_step_reads_anew(cluster, client):
+async def test_each_attempt_at_a_step_reads_again(cluster, client):
     await client.create_context("plan")
     assert await client.agent("ann").run(reads_in_step) == {"items": [1]}
 
