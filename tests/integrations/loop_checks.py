@@ -1,12 +1,14 @@
 """Further tests for the two adapters whose unit is a call: those of Pydantic AI and of the OpenAI Agents SDK."""
 
 import asyncio
+import threading
 from itertools import count
 
 import pytest
 
 import tallystick
 from tallystick._model.digests import digest_of
+from tallystick.runs.identity import STEP_LABELS
 from tests.integrations.durable_scenario import pay as pay_now
 from tests.integrations.durable_scenario import shown_output, simulate, world
 from tests.simulated.workflows.harness import has_status
@@ -158,6 +160,73 @@ class LoopChecks:
         versions = iter([False, True])
         assert execute(lambda _: self.say("buy", asks=next(versions))) == "done: buy"
         assert set(world.begun.values()) == {1}
+
+    def test_a_replay_that_lacks_a_called_tool_fails_and_continues_once_it_is_back(self):
+        async def other() -> None: ...
+
+        async def body(_):
+            try:
+                return await self.say("buy", pay=next(versions, None), asks=False)
+            except tallystick.Invalid as error:
+                errors.append(error.message)
+                raise
+
+        versions, errors = iter([None, other]), []
+        assert execute(body, retries=1) == "done: buy"
+        assert "the tool 'pay'" in errors[0]
+        assert list(world.bank.values()) == [9, 9, -5]
+
+    def test_the_adapter_cannot_replace_the_step_of_an_open_run(self):
+        async def whole_turn(): ...
+
+        async def earlier():
+            await tallystick.step(name="turn-without-adapter")(whole_turn)()
+            STEP_LABELS.remove("turn-without-adapter")  # The next worker's code doesn't define it.
+
+        versions = iter([earlier, lambda: self.say("buy", asks=False)])
+        with pytest.raises(tallystick.Invalid, match="stored the step turn-without-adapter"):
+            execute(lambda _: next(versions)())
+        assert not world.begun
+
+    def test_a_cancel_during_an_approval_warns_only_of_the_payments_before_it(self):
+        async def scenario(_cluster, client):
+            async with client.worker(replayed):
+                run = await client.agent("ann").start(replayed)
+                await has_status(run, "waiting")
+                await run.cancel()
+                await has_status(run, "cancelled")
+            return (await run.info()).warnings
+
+        PROGRAM["body"] = lambda _: self.say("buy")
+        (warning,) = simulate(scenario)
+        assert "cancelled after calling pay." in warning
+
+    async def test_cleanup_waits_for_a_blocking_tool(self, endpoints, namespace):
+        begun, released, events = threading.Event(), threading.Event(), []
+
+        def pay(amount: int) -> None:
+            begun.set()
+            released.wait(2)  # Only a cleanup that overtakes the tool ends this early.
+            events.append(amount)
+
+        @tallystick.step
+        async def release():
+            events.append("released")
+            released.set()
+
+        async def body(_):
+            try:
+                await self.pay_once(pay)
+            finally:
+                await release()
+
+        PROGRAM["body"] = body
+        async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(replayed):
+            run = await client.agent("ann").start(replayed)
+            await until(begun.is_set)
+            await run.cancel()
+            await has_status(run, "cancelled")
+        assert events == [2, "released"]
 
     def test_a_subagent_is_durable_and_silent(self):
         async def pay(amount: int) -> str:

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from datetime import date
 from enum import Enum
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from numbers import Number
 from pathlib import PurePath
@@ -31,11 +31,12 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.limit import Limit
 from tallystick.errors import Invalid
+from tallystick.integrations._loop_changes import ToolCalls, check_replaces_no_step
 from tallystick.integrations._loop_ends import LoopEnd
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.http_errors import is_rejection
-from tallystick.runs.identity import call_digest, call_name
-from tallystick.runs.notes import BEGUN
+from tallystick.runs.identity import APPROVAL, call_digest, call_name
+from tallystick.runs.notes import BEGUN, DIVERGED
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
@@ -52,6 +53,7 @@ from the model's name and those two counts."""
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 HOOK_WARNING: Final = "hooks get the result of the tool {!r} as stored JSON or text, not as its object. Return JSON"
+REFUSED: Final = "This tool call was refused, and has not been made."
 
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
 _OUTLINED_VALUES: Final = 2000
@@ -134,6 +136,11 @@ class Loop:
     _replies: list[str] = field(default_factory=list)
     _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
     """By their names, the label and the result of the last model call and of each call since."""
+    _labels: set[str] = field(default_factory=set)
+
+    @cached_property
+    def tool_calls(self) -> ToolCalls:
+        return ToolCalls(self.scope or _scope(), self.name, self.id)
 
     async def call(
         self,
@@ -153,6 +160,13 @@ class Loop:
         """
         outer = _scope()
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
+        if not (self._labels or outer.inside or cast("list[JSON]", self.id)[1] or self.has_begun(label, place)):
+            await check_replaces_no_step(outer, self.name)
+        self._labels.add(label)
+        if is_tool or label.startswith(APPROVAL):
+            self.tool_calls.reach(place)
+        elif label == f"model/{self.name}":
+            self.tool_calls.check_reached()
 
         async def attempt() -> Any:
             _scope().may_suspend = (may_suspend or is_tool) and outer.may_suspend
@@ -176,6 +190,19 @@ class Loop:
         tools = [name for name, (label, _) in calls.items() if label.startswith("tool/")]
         if self.end and any(result for _, result in calls.values()):
             await self.end.reject(error, [name for name in tools if has_failed(calls[name][1])] if tools else [*calls])
+
+    def warn_if_cancelled_after_tools(self) -> None:
+        """A cancelled turn leaves nothing in its conversation, so the next one doesn't know what it has paid."""
+        if self.scope and (execution := execution_of(self.scope)) and execution.cancellation.is_delivered:
+            replay, key = self.scope.run.replay, digest_of([self.scope.id, self.id])
+            tools = sorted(each.removeprefix("tool/") for each in self._labels if each.startswith("tool/"))
+            if tools and not replay.notes.get(DIVERGED, key):
+                warning = (
+                    f"agent {self.name!r} was cancelled after calling {', '.join(tools)}. No conversation has that "
+                    "turn, so the model may call it again later. If it has an effect, use a step with once_per"
+                )
+                warn_once(warning)
+                replay.notes.add(DIVERGED, key, {"new": "", "warning": warning})
 
     def has_begun(self, label: str, place: JSON) -> bool:
         """Return whether an earlier execution has stored this call, with or without its result."""
@@ -212,6 +239,8 @@ class Loop:
         made = None if self.has_begun(f"approval/{tool}", place) else self._stored(f"tool/{tool}", place)
         if made and made.step and made.step.is_completed and made.id not in _scope().asked:
             return True  # A deploy has added the approval since that call, which no answer could undo.
+        if not made and self.tool_calls.was_refused(f"approval/{tool}", place):
+            return False
         return await self.call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True) is True
 
 
@@ -291,6 +320,8 @@ def open_loop(
         yield loop
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)
+        if isinstance(error, asyncio.CancelledError):
+            loop.warn_if_cancelled_after_tools()
         raise
     else:
         own_end.close(None)

@@ -131,7 +131,7 @@ class Workflow(Generic[ResultT]):
             return self.types.stable(name, value, given, functools.partial(fill, name) if fill else None)
         raise Invalid(
             f"workflow {self.name}: the argument {name!r} does not fit its annotation{detail}. "
-            "Start a run with another value",
+            "Start a run with another value. If this run has made calls already, widen the annotation and retry it",
             metadata={"field": name},
         )
 

@@ -470,3 +470,19 @@ def test_a_run_gets_its_cancel_at_the_same_place_after_a_guardrail_has_cancelled
 
     scenario.simulate(cancelled)
     assert (cleanups, world.begun["go", 0], caplog.text) == (["done"], 1, "")
+
+
+@pytest.mark.parametrize("admits_first", [True, False])
+def test_a_guardrail_that_decides_otherwise_in_a_replay_changes_no_call(admits_first):
+    verdict = agents.ToolGuardrailFunctionOutput
+    verdicts = iter([verdict.allow(), verdict.reject_content("no funds")][:: 1 if admits_first else -1])
+
+    @function_tool(tool_input_guardrails=[agents.ToolInputGuardrail(lambda _: next(verdicts))])
+    async def pay() -> str:
+        return "paid"
+
+    async def body(_):
+        return (await run_agent(agent, "go")).new_items[1].output
+
+    agent = Agent(name="bot", model=calling("pay"), tools=[pay])
+    assert (execute(body) == "paid") is admits_first

@@ -469,3 +469,18 @@ def test_a_retry_asks_the_model_again_for_a_reply_that_was_rejected(bad):
     options = {"tools": [scenario.pay], "retries": 0, "capabilities": [TallystickDurability()]}
     assert execute(lambda _: answer(Agent(FunctionModel(reply), name="bot", **options)), retries=1) == "paid"
     assert list(world.bank.values()) == [9]
+
+
+async def capped(amount: int = Field(le=5)) -> None: ...
+
+
+def test_a_call_with_invalid_arguments_is_not_made_once_a_deploy_allows_them():
+    versions = iter([Tool(capped, name="pay")])
+    assert execute(lambda _: answer(bot(next(versions, None))), [True]) == "done: buy"
+    assert list(world.bank.values()) == [-5]
+
+
+def test_the_model_is_not_told_that_a_finished_call_had_invalid_arguments():
+    versions = iter([None, Tool(capped, name="pay")])
+    with pytest.raises(tallystick.Invalid, match="has begun a call of the tool 'pay'"):
+        execute(lambda _: answer(bot(next(versions))), [True])

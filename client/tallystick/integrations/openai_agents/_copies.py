@@ -29,7 +29,16 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
-from tallystick.integrations._loops import HOOK_WARNING, Loop, LoopOptions, checked_tool, tally, tallying, unsupported
+from tallystick.integrations._loops import (
+    HOOK_WARNING,
+    REFUSED,
+    Loop,
+    LoopOptions,
+    checked_tool,
+    tally,
+    tallying,
+    unsupported,
+)
 from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.values import Suspended
 
@@ -149,6 +158,8 @@ class DurableCopies:
 
         stored = await self.loop.call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
         self._replies += 1
+        calls = (at for at, item in enumerate(stored["output"]) if item.get("type") == "function_call")
+        self.loop.tool_calls.expect(self._replies, calls)
         tally(self.usage, deserialize_usage(stored["usage"]))
         for position, item in enumerate(stored["output"]):
             self._places[item.get("call_id") or item.get("id")] = [self._replies, position]
@@ -166,6 +177,10 @@ class DurableCopies:
             return tool
         # Unlike an interruption, a guardrail can wait for the person in the middle of a stream or of a subagent.
         approval: Any = agents.ToolInputGuardrail(partial(self._approve, tool), name="approval")
+        guardrails: list[Any] = [
+            agents.ToolInputGuardrail(partial(self._admit, tool, each), name=each.get_name())
+            for each in tool.tool_input_guardrails or ()
+        ]
         return _copy(
             tool,
             on_invoke_tool=partial(self._invoke, tool, agent),
@@ -173,7 +188,7 @@ class DurableCopies:
                 agents.ToolOutputGuardrail(partial(self._verdict, at, each), name=each.get_name())
                 for at, each in enumerate(tool.tool_output_guardrails or ())
             ],
-            tool_input_guardrails=[approval, *(tool.tool_input_guardrails or ())],
+            tool_input_guardrails=[approval, *guardrails],
             needs_approval=False,
             timeout_seconds=None,  # It applies within the step, so that a timeout is stored too.
         )
@@ -217,6 +232,8 @@ class DurableCopies:
             return {"output": plain, "verdicts": verdicts}
 
         place = self._places[context.tool_call_id]
+        if self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
+            return REFUSED
         stored = await self._in_tool(self.loop.call(f"tool/{tool.name}", place, attempt, retry, is_tool=True))
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
@@ -225,6 +242,14 @@ class DurableCopies:
         if "final" in stored:
             return TypeAdapter(final_type or Any).validate_json(json.dumps(stored["final"]))
         return stored["output"]
+
+    async def _admit(
+        self, tool: FunctionTool, guardrail: agents.ToolInputGuardrail[Any], data: agents.ToolInputGuardrailData
+    ) -> ToolGuardrailFunctionOutput:
+        """A guardrail can't undo a call that it has admitted before. It still runs, since its own calls are counted."""
+        verdict = await guardrail.run(data)
+        has_begun = self.loop.has_begun(f"tool/{tool.name}", self._places[data.context.tool_call_id])
+        return ToolGuardrailFunctionOutput.allow(verdict.output_info) if has_begun else verdict
 
     async def _verdict(
         self, at: int, guardrail: agents.ToolOutputGuardrail[Any], data: agents.ToolOutputGuardrailData

@@ -115,6 +115,7 @@ async def _run(
             await copies.loop.withdraw_text(only_last=False)
             raise
         except agents.ModelBehaviorError as error:
+            copies.loop.tool_calls.check_reached()
             await copies.loop.withdraw_text(only_last=True)
             await copies.loop.reject(error)
             raise

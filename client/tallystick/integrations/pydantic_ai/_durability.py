@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Mapping
+from concurrent.futures import Future
 from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ from pydantic_ai import AgentRunResult, ApprovalRequired, DeferredToolRequests, 
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import EventStreamHandler
 from pydantic_ai.capabilities import Hooks
-from pydantic_ai.exceptions import FallbackExceptionGroup, UnexpectedModelBehavior
+from pydantic_ai.exceptions import FallbackExceptionGroup, ModelRetry, UnexpectedModelBehavior
 from pydantic_ai.messages import (
     AgentStreamEvent,
     ModelResponse,
@@ -35,6 +36,7 @@ from pydantic_ai.toolsets import AbstractToolset
 from pydantic_ai.usage import RunUsage
 
 from tallystick._model.json import JSON
+from tallystick._util.shield import shield
 from tallystick.integrations import _loops
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
@@ -42,6 +44,7 @@ from tallystick.runs.current import CURRENT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final
 from tallystick.workflows.current_run import current_run
+from tallystick.workflows.execution import execution_of
 from tallystick.workflows.values import Suspended
 
 _KEY: Final = "tallystick_key"
@@ -173,6 +176,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                     f"the usage of agent {self.name!r} has requests from elsewhere. If a subagent has made them, give "
                     "it its own TallystickDurability(), or no limit or budget counts its calls"
                 )
+            loop.tool_calls.check_reached()
             fields = "timestamp", "record_id", "run_id", "conversation_id"  # The ids can't change while the agent runs.
             if "run_id" in restore_stamps(loop, 0, result.new_messages(), *fields):
                 _REORDERED.add(loop.scope)
@@ -197,6 +201,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         if not self.in_durable_context:
             return None
         loop, calls = _loop_of(self.name, ctx), {call.tool_call_id: call for call in requests.approvals}
+        loop.tool_calls.check_reached(besides=[_place(ctx, key) for key in calls])
         asked = [loop.approve(_place(ctx, key), call.tool_name, call.args_as_dict()) for key, call in calls.items()]
         return DeferredToolResults(approvals=dict(zip(calls, await asyncio.gather(*asked), strict=True)))
 
@@ -249,6 +254,8 @@ class _Step:
             was_asked = loop.has_begun(f"approval/{ctx.tool_name}", place)
             if was_asked and not (ctx.tool_call_approved or loop.has_begun(label, place)):
                 raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.
+            if loop.tool_calls.was_refused(label, place):
+                raise ModelRetry(_loops.REFUSED)
         elif isinstance(kind, durable.ModelRequestId):
             label = f"model/{self.name}"
             if ctx.run_step == 1:
@@ -268,7 +275,8 @@ class _Step:
             checked = checked_tool(params.name, ctx.deps) if is_tool else nullcontext()
             try:
                 with durable.durable_unit_scope(), _loops.tallying(ctx.usage, spent.incr), checked:
-                    result = await self.operation.handler(params)
+                    work = self.operation.handler(params)
+                    result = await (_on_thread(work) if is_tool and _is_blocking(params) else work)
             except Exception as error:
                 if retry.retry_on is None and durable.is_non_retryable(error):
                     mark_final(error)
@@ -294,8 +302,23 @@ class _Step:
         result = codec.load(stored)
         if isinstance(reply := getattr(result, "response", result), ModelResponse):
             added = RunUsage(requests=1) + reply.usage
+            loop.tool_calls.expect(ctx.run_step, range(len(reply.tool_calls)))
         _loops.tally(ctx.usage, added)
         return result
+
+
+def _is_blocking(params: object) -> bool:
+    return not getattr(getattr(params, "tool", None), "is_async", True)
+
+
+async def _on_thread(work: Awaitable[Any]) -> Any:
+    """Let a run's cleanup wait for a plain function. After a cancel, AnyIO wouldn't say when its thread has ended."""
+    if (scope := CURRENT.variable.get()) is None or (execution := execution_of(scope)) is None:
+        return await work
+    task, job = asyncio.ensure_future(work), Future[object]()
+    task.add_done_callback(lambda _: job.set_result(task.cancelled() or task.exception()))
+    execution.cancellation.add_job(scope.inside, job)
+    return await shield(task)
 
 
 def _loop_of(name: str, ctx: RunContext[Any]) -> Loop:
