@@ -103,8 +103,8 @@ GUARDS = (
         "workflow-cancel",
         replaced(Cancellation, "came_before", lambda *_: False),
         _run_cancelled,
-        ("cancel",),
-        seeds=(45,),
+        ("cancel", "check"),  # The check after each kill sees the other way before a worker can take it.
+        seeds=(4,),
     ),
     Guard("workflow-ends", _cancel_ended_runs_too(), _run, ("workflow ends",)),
     Guard(

@@ -93,7 +93,8 @@ class Process:
                 if is_bookkeeping(name):  # each process gives its notes new numbers
                     name = name.rpartition(":")[0]
                 await self.point(f"{kind} {request.agent.agent} {name}")
-                if ":tallystick.diverged:" in name or ":tallystick.held:" in name:
+                is_alarm = ":tallystick.diverged:" in name or ":tallystick.held:" in name
+                if is_alarm and not _rightly_warns_of_cleanup(request, self.world):
                     self.world.has_alarm = True
                     self.world.lines.append("ALARM")
             return await write(method, request, **options)
@@ -305,3 +306,9 @@ class _AgentCalls:
     def winner(self, site: str, first: str) -> str:
         self._world.see(site, first)
         return first
+
+
+def _rightly_warns_of_cleanup(request, world: World) -> bool:
+    """A cancel can't run the cleanup inside a step whose process was killed, and the run has to say so."""
+    is_due = "CANCEL" in world.lines and any(line.startswith("KILL") for line in world.lines)
+    return is_due and b"cleanup inside that call may not have run" in request.SerializeToString()
