@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from contextlib import suppress
 from itertools import count
 
 import pytest
@@ -25,6 +26,11 @@ async def replayed(agent):
     return result
 
 
+@tallystick.step
+async def pay_in_step(amount, *, effect_key):
+    world.bank[effect_key] = amount
+
+
 def execute(body, answers=(), deploy=lambda: None, retries=0):
     """Return the result of `body(agent)` from a last replay. Each answer is given once the run is suspended."""
 
@@ -44,7 +50,8 @@ def execute(body, answers=(), deploy=lambda: None, retries=0):
                 await client.answer(questions[0].id, answer)
             result = await run.result()
         steps = [each async for each in client.agent("ann").steps.list(results=True)]
-        PROGRAM.update(steps=steps, usage=(await run.info()).usage, output=await shown_output(run))
+        info = await run.info()
+        PROGRAM.update(steps=steps, usage=info.usage, warnings=info.warnings, output=await shown_output(run))
         return result
 
     PROGRAM["body"] = body
@@ -155,6 +162,65 @@ class LoopChecks:
         options = {"asks": True}
         execute(lambda _: self.say("buy", **options), answers=[False], deploy=lambda: options.update(asks=False))
         assert list(world.bank.values()) == [9, 9]
+
+    def change_waiting_tool(self, old, new, answer):
+        """Run a tool that asks each text in a list and awaits each function. It hides a refusal from its agent."""
+        actions = [*old]
+
+        async def pay(amount: int) -> None:
+            with suppress(tallystick.Invalid):
+                for each in actions:
+                    await (each(amount) if callable(each) else tallystick.current_run().agent.ask(each))
+
+        def deploy():
+            actions[:] = new
+
+        execute(lambda _: self.pay_once(pay), [answer] * len({*filter(lambda x: not callable(x), old + new)}), deploy)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("effect", [pay_now, pay_in_step])
+    def test_a_no_stops_a_tool_that_has_lost_its_question(self, effect):
+        with pytest.raises(Exception, match="no longer asks the question"):
+            self.change_waiting_tool(["Pay?"], [effect], answer=False)
+        assert not world.bank
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(
+        ("old", "new", "answer", "warnings"),
+        [
+            (["Pay?"], [], False, 1),
+            (["Pay?"], [pay_now], True, 0),
+            (["Pay?"], ["Pay now?", "Sure?", pay_now], False, 0),
+            ([pay_now, pay_in_step, "Pay?"], [pay_now, pay_in_step, "Pay?", pay_in_step], False, 0),
+        ],
+    )
+    def test_a_tool_warns_only_if_it_ends_without_a_no(self, old, new, answer, warnings):
+        self.change_waiting_tool(old, new, answer)
+        assert ["ignored a no" in each for each in PROGRAM["warnings"]] == [True] * warnings
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("old", "new"), [(pay_now, pay_in_step), (pay_in_step, pay_now)])
+    def test_an_effect_that_has_moved_gets_no_new_key(self, old, new):
+        with pytest.raises(Exception, match="another effect_key"):
+            self.change_waiting_tool([old, "Go on?"], [new, "Go on?"], answer=True)
+        assert len(world.bank) == 1
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("key", "is_replaced"), [(None, True), (1, True), (None, False)])
+    def test_a_run_warns_if_an_agent_has_replaced_a_step_that_is_still_defined(self, key, is_replaced):
+        @tallystick.step
+        async def former_turn(): ...
+
+        async def body(agent):
+            if is_deployed := next(executions):
+                await self.say("hello", key=key)
+            if not (is_deployed and is_replaced):
+                await former_turn()
+            await agent.sleep(60)
+
+        executions = count()
+        execute(body)
+        assert ["former_turn" in each for each in PROGRAM["warnings"]] == [True] * is_replaced
 
     def test_nobody_is_asked_about_a_call_that_happened_before_a_deploy_added_its_approval(self):
         versions = iter([False, True])

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from functools import cached_property
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from dataclasses import replace
+from functools import cached_property, partial
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
-from tallystick.runs.identity import APPROVAL, ASK, NOTE, call_digest, call_name
-from tallystick.runs.notes import KEPT
+from tallystick.integrations._missed_answers import MissedAnswers
+from tallystick.integrations._moved_keys import check_first_key
+from tallystick.runs.identity import APPROVAL, ASK, NOTE, STEP, STEP_LABELS, call_digest, call_name
+from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.stored_calls import StoredCall
 
 
 class ToolCalls:
@@ -61,25 +65,65 @@ class ToolCalls:
         return name in run.replay.stored.by_name or run.replay.notes.get(KEPT, digest_of(name)) is not None
 
 
+async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[object]]) -> object:
+    """Make one attempt at a tool. Stop it before it acts without an answer, or repeats an effect with another key."""
+    answers, has_used_key = MissedAnswers(scope), False
+    refusal: Invalid | None = None
+
+    def check(label: str, name: str, uses_key: bool) -> None:
+        nonlocal refusal, has_used_key
+        refusal = refusal or answers.check_call(scope, tool, label, name, uses_key=uses_key)
+        if uses_key and not (has_used_key or refusal):
+            has_used_key, refusal = True, check_first_key(scope, tool, is_own=name == scope.inside)
+        if refusal:
+            raise refusal
+
+    await answers.load()
+    scope.on_call, scope.on_key_read = check, partial(check, "effect_key", scope.inside, uses_key=True)
+    result = await body()
+    if refusal:  # The tool or its framework has caught it.
+        raise refusal
+    answers.check_end(scope, tool)
+    return result
+
+
 async def check_replaces_no_step(scope: Scope, name: str) -> None:
     """Refuse a new loop at the place of a step that the code no longer has. That step may have run the same turn."""
-    replay, stored = scope.run.replay, scope.run.replay.stored
-
-    def is_of_program(label: str) -> bool:
-        is_of_agent = label.startswith("agent.") and hasattr(scope.run.given_agent, label.removeprefix("agent."))
-        is_of_adapter = "/" in label or label in ("graph.begin", "graph.run", "graph.interrupt")
-        return not (is_of_agent or is_of_adapter or label in ("", ASK) or label.startswith(("run.", NOTE)))
-
-    if is_of_program(replay.divergence.first_new):  # Another step has taken that place.
+    replay = scope.run.replay
+    if _is_of_program(scope, replay.divergence.first_new):  # Another step has taken that place.
         return
-    for label in filter(is_of_program, stored.undefined_labels()):
-        with outside_runs():
-            ahead = {each for each in await stored.unasked(scope, label) if each.seq > stored.asked_seq}
-            ahead -= await stored.inside_asked_steps(ahead, scope)
-        if any(not each.origin.in_handler for each in ahead):
-            raise Invalid(
-                f"agent {name!r} is run where this run has stored the step {label}, which the code no longer has. If "
-                "that step ran the agent, its tools would be repeated. Retry the run with the earlier code, and give "
-                "the new workflow another name",
-                metadata={"loop": name},
-            )
+    if step := await _next_step(scope, replay.stored.undefined_labels()):
+        raise Invalid(
+            f"agent {name!r} is run where this run has stored the step {step.label}, which the code no longer has. If "
+            "that step ran the agent, its tools would be repeated. Retry the run with the earlier code, and give "
+            "the new workflow another name",
+            metadata={"loop": name},
+        )
+
+
+async def watch_passed_step(scope: Scope, loop_id: JSON, *, is_new: bool) -> None:
+    """Count the stored step at whose place a loop began as an effect, so that the run warns if it ends without it."""
+    replay, stored, key = scope.run.replay, scope.run.replay.stored, digest_of(["passed", loop_id])
+    if is_new and not (replay.divergence.first_new or replay.notes.get(BEGUN, key)):
+        step = await _next_step(scope, [*stored.undefined_labels(), *filter(stored.has_label, [*STEP_LABELS])])
+        # Before a retry, a completed step may only have reported the failure.
+        if step and step.step and not (replay.divergence.was_retried and step.step.is_completed):
+            replay.notes.add(BEGUN, key, {"step": step.name})
+    if (note := replay.notes.get(BEGUN, key)) and (step := stored.get(note.value["step"])):
+        await _next_step(scope, [step.label])  # This reads its origin.
+        step.origin = replace(step.origin, effect=step.origin.effect or STEP)
+
+
+async def _next_step(scope: Scope, labels: list[str]) -> StoredCall | None:
+    """Return the first stored step with one of these labels that the replay has yet to reach."""
+    stored, labels = scope.run.replay.stored, [each for each in labels if _is_of_program(scope, each)]
+    with outside_runs(), scope.order.looking():
+        ahead = {each for label in labels for each in await stored.unasked(scope, label) if each.seq > stored.asked_seq}
+        ahead -= await stored.inside_asked_steps(ahead, scope)
+    return min((each for each in ahead if not each.origin.in_handler), key=lambda each: each.seq, default=None)
+
+
+def _is_of_program(scope: Scope, label: str) -> bool:
+    is_of_agent = label.startswith("agent.") and hasattr(scope.run.given_agent, label.removeprefix("agent."))
+    is_of_adapter = "/" in label or label in ("graph.begin", "graph.run", "graph.interrupt")
+    return not (is_of_agent or is_of_adapter or label in ("", ASK) or label.startswith(("run.", NOTE)))

@@ -31,7 +31,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.limit import Limit
 from tallystick.errors import Invalid
-from tallystick.integrations._loop_changes import ToolCalls, check_replaces_no_step
+from tallystick.integrations._loop_changes import ToolCalls, call_checked, check_replaces_no_step, watch_passed_step
 from tallystick.integrations._loop_ends import LoopEnd
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.http_errors import is_rejection
@@ -160,8 +160,10 @@ class Loop:
         """
         outer = _scope()
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
-        if not (self._labels or outer.inside or cast("list[JSON]", self.id)[1] or self.has_begun(label, place)):
-            await check_replaces_no_step(outer, self.name)
+        if not (self._labels or outer.inside):
+            if (is_new := not self.has_begun(label, place)) and not cast("list[JSON]", self.id)[1]:
+                await check_replaces_no_step(outer, self.name)
+            await watch_passed_step(outer, self.id, is_new=is_new)
         self._labels.add(label)
         if is_tool or label.startswith(APPROVAL):
             self.tool_calls.reach(place)
@@ -172,7 +174,7 @@ class Loop:
             _scope().may_suspend = (may_suspend or is_tool) and outer.may_suspend
             if may_suspend or is_tool:
                 _scope().blocking_agent = partial(_blocking_agent, BorrowedPortal(), outer.run.cancels.new_task())
-            return await body()
+            return await (call_checked(_scope(), label, body) if is_tool and outer.run.workflow else body())
 
         step = replace(_STEP, label=label, name=label, retry=retry, is_tool=is_tool)
         async with end.calling(label, call_digest(label, outer.inside, {"loop": self.id, "place": place})) as name:

@@ -40,7 +40,8 @@ def check_first_key(scope: Scope, label: str, *, is_own: bool) -> Invalid | None
         problem = f"{label} runs again and begins with another effect_key than before, so its effect may happen twice"
         if execution.is_strict and note.value.get("refused", execution.retries) == execution.retries:
             store(is_own=not is_own, refused=execution.retries)
-            return Invalid(f"{problem}. Deploy the earlier code before you retry the run, or it will use the new key")
+            remedy = "Deploy the earlier code before you retry the run, or it will use the new key"
+            return Invalid(f"{problem}. {remedy}", metadata={"loop": ""})
         warn_once(problem)
     store(is_own=is_own)
     return None

@@ -5,10 +5,11 @@ from itertools import pairwise
 
 import pytest
 from langchain_core.tools import tool
-from langgraph.graph import START, StateGraph
+from langgraph.graph import END, START, StateGraph
 from langgraph.types import interrupt
 
 import tallystick
+from tallystick.runs.pitfalls import warn_once
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.test_run_graph import State, answer_next, charge, deploy, job, outcome, sequence
 from tests.simulated.workflows.harness import has_status
@@ -29,11 +30,17 @@ async def idle(_state=None):
     pass
 
 
-def path(*names, **nodes):
+def path(*names, is_cycle=False, **nodes):
     builder, nodes = StateGraph(State), {"pay": pay, "review": review, **nodes}
     for start, end in pairwise([START, *names]):
         builder.add_node(end, nodes.get(end, idle)).add_edge(start, end)
+    if is_cycle:
+        builder.add_conditional_edges(names[-1], finish, [names[0], END])
     return builder.compile()
+
+
+async def finish(_state):
+    return END
 
 
 def approval(*names):
@@ -77,6 +84,51 @@ def test_a_no_stops_a_task_that_has_lost_its_interrupt(effect):
     assert [*world.bank.values()] == [1]
 
 
+async def confirm():
+    return await tallystick.current_run().agent.ask("Pay?")
+
+
+def ordering(action):
+    @tool
+    async def order():
+        """Take an order."""
+        await action()
+
+    return sequence(lambda: order.ainvoke({}))
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("graph", [ordering, sequence])
+def test_a_no_stops_a_tool_or_task_that_has_lost_its_own_question(graph):
+    async def scenario(_cluster, client):
+        deploy(graph(confirm))
+        async with client.worker(job):
+            run = await client.agent("ann").start(job)
+            await answer_next(client, run, lambda _: bool(deploy(graph(pay))))
+            for then in (pay, confirm):
+                with pytest.raises(tallystick.Invalid, match="no longer asks"):
+                    await run.result(timeout_s=60)
+                deploy(graph(then))
+                await run.retry()
+            await run.result(timeout_s=60)
+
+    simulate(scenario)
+    assert not world.bank
+
+
+def test_a_tool_that_ends_without_its_no_warns(caplog):
+    warn_once.cache_clear()
+    deploy(ordering(confirm))
+    outcome(job, answers=[lambda _: bool(deploy(ordering(idle)))])
+    assert "tool/order has ended without" in caplog.text
+
+
+def test_a_node_may_be_added_to_a_cycle():
+    deploy(path("pay", "review", is_cycle=True))
+    outcome(job, answers=[lambda _: deploy(path("pay", "review", "added", is_cycle=True)) or True])
+    assert len(world.bank) == 1
+
+
 def test_a_task_may_skip_its_interrupt_after_a_yes():
     deploy(path("review", "pay"))
     outcome(job, answers=[lambda _: deploy(path("review", "pay", review=idle)) or True])
@@ -116,14 +168,16 @@ def test_an_edit_cannot_change_the_tool(calls):
     assert outcome(job, answers=[allowed]).result == [allowed]
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=4)
 @pytest.mark.parametrize(
     ("old", "new", "error"),
     [
         (path("pay", "review"), path("review", "pay"), "changed places with 'pay'"),
+        (path("pay", "review", is_cycle=True), path("review", "pay", is_cycle=True), "changed places"),
         (path("review", "pay"), path("pay"), "no longer has"),
         (path("pay", "review"), path("pay", "review", review=path("review")), "subgraph"),
         (path("review", "pay"), path("pay", "review"), "changed places"),
+        (path("a", "review", "pay", is_cycle=True), path("a", "pay", "review", is_cycle=True), "changed places"),
         (path("inner", inner=path("pay", "review")), path("inner", inner=path("review", "pay")), "changed places"),
     ],
 )

@@ -103,6 +103,20 @@ class TestLoop(LoopChecks):
         return (await bot(**options).run(text, metadata={"tallystick_key": key})).output
 
 
+class TestDynamicToolset:
+    test_cleanup_waits_for_a_blocking_tool = LoopChecks.test_cleanup_waits_for_a_blocking_tool
+
+    async def pay_once(self, pay):
+        world.is_down, tools = False, DynamicToolset(lambda _: FunctionToolset([pay]), id="tools")
+        agent = Agent(FunctionModel(respond), name="bot", toolsets=[tools], capabilities=[TallystickDurability()])
+        await agent.run("fail")
+
+    @pytest.mark.long
+    @pytest.mark.parametrize("ending", ENDINGS)
+    async def test_a_blocking_tool_asks(self, endpoints, namespace, ending):
+        await check_blocking_tool(endpoints, namespace, lambda _, pay: self.pay_once(pay), ending)
+
+
 def test_a_model_that_cannot_stream_and_repeats_its_ids():
     agent = Agent(FunctionModel(respond), name="bot", tools=[scenario.pay], capabilities=[TallystickDurability()])
 

@@ -31,6 +31,7 @@ from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops import LoopOptions, outline
+from tallystick.integrations._missed_answers import MissedAnswers
 from tallystick.integrations._moved_keys import check_first_key
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
@@ -139,6 +140,7 @@ class GraphTasks(BaseCallbackHandler):
         self.mixes_answers = self.has_called_model = False
         self._new_failures: set[str] = set()
         self.held_starts: Final[dict[UUID, Callable[[], Awaitable[None]]]] = {}
+        self._answers = MissedAnswers(scope)
         self._order = StartOrder(scope.run.replay.notes)
         self._arguments: dict[str, list[Start]] = {}
         """By the `ns` of a task, the arguments of its `@task` calls."""
@@ -163,6 +165,7 @@ class GraphTasks(BaseCallbackHandler):
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Let the block invoke the graph. A call that is late ends it with `TimeoutError` or `LateModelError`."""
+        await self._answers.load()
         _RUNNING.set(self)
         _FAILING.set(self._failing if self._timed_out or self._options.model.limit else None)
         try:
@@ -242,6 +245,7 @@ class GraphTasks(BaseCallbackHandler):
         names.add(name)
         if part.task in self.must_ask and len(names) > self.must_ask[part.task].get(label, 0):
             task.refusal = lost_answer_error(task.label)
+        task.refusal = task.refusal or self._answers.check_call(part.scope, part.label, label, name, uses_key=uses_key)
         if uses_key and not (part.has_used_key or task.refusal):
             part.has_used_key = True
             task.refusal = check_first_key(part.scope, part.label, is_own=name == part.scope.inside)
@@ -493,6 +497,8 @@ class GraphTasks(BaseCallbackHandler):
 
         def end() -> None:
             suspension.count_call(part.outer, -1)
+            if isinstance(error, ParentCommand | None):
+                self._answers.check_end(scope, part.label)
             if self._permits:
                 self._permits.end(run_id)
             if part in self._late and not isinstance(error, asyncio.CancelledError) and self._limit.when() is None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Mapping
-from concurrent.futures import Future
-from contextlib import nullcontext
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache
@@ -14,10 +14,10 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 from pydantic import TypeAdapter
-from pydantic_ai import AgentRunResult, ApprovalRequired, DeferredToolRequests, DeferredToolResults, RunContext
+from pydantic_ai import Agent, AgentRunResult, ApprovalRequired, DeferredToolRequests, DeferredToolResults, RunContext
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import EventStreamHandler
-from pydantic_ai.capabilities import Hooks
+from pydantic_ai.capabilities import Hooks, UseThreadExecutor
 from pydantic_ai.exceptions import FallbackExceptionGroup, ModelRetry, UnexpectedModelBehavior
 from pydantic_ai.messages import (
     AgentStreamEvent,
@@ -274,7 +274,7 @@ class _Step:
             spent = RunUsage()
             checked = checked_tool(params.name, ctx.deps) if is_tool else nullcontext()
             try:
-                with durable.durable_unit_scope(), _loops.tallying(ctx.usage, spent.incr), checked:
+                with durable.durable_unit_scope(), _loops.tallying(ctx.usage, spent.incr), checked, _threads(params):
                     work = self.operation.handler(params)
                     result = await (_on_thread(work) if is_tool and _is_blocking(params) else work)
             except Exception as error:
@@ -305,6 +305,14 @@ class _Step:
             loop.tool_calls.expect(ctx.run_step, range(len(reply.tool_calls)))
         _loops.tally(ctx.usage, added)
         return result
+
+
+def _threads(params: object) -> AbstractContextManager[object]:
+    """A dynamic toolset doesn't say which tools block. They get an executor, since a run's cleanup waits for those."""
+    if not isinstance(params, durable.DynamicToolsetCallToolParams):
+        return nullcontext()
+    has_own = any(isinstance(each, UseThreadExecutor) for each in params.ctx.capabilities.values())
+    return nullcontext() if has_own else Agent.using_thread_executor(ThreadPoolExecutor())
 
 
 def _is_blocking(params: object) -> bool:
