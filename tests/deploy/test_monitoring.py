@@ -94,7 +94,9 @@ async def test_every_query_has_data_and_real_faults_meet_their_rules(tmp_path: P
     with prometheus(certs, server, list(http.values())):
         async with Cluster(tmp_path / "nodes", certs=certs, node_flags=flags, contexts=False) as cluster:
             # These need a run, which cannot be started while the node with the full disk may be the leader.
-            of_workflows = {each for each in queries() if re.search(r"tallystick_(\w+_run(s|_seconds)|workers)", each)}
+            of_workflows = {
+                each for each in queries() if re.search(r"tallystick_(\w+_run(s|_seconds)|\w*workers)", each)
+            }
             for query in set(queries()) - of_workflows:
                 await wait_for_series(server, query)
             await wait_for_series(server, "count(tallystick_has_leader == 1) == 3")
