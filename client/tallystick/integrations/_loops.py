@@ -36,7 +36,7 @@ from tallystick.integrations._loop_ends import LoopEnd
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.http_errors import is_rejection
 from tallystick.runs.identity import APPROVAL, call_digest, call_name
-from tallystick.runs.notes import BEGUN, DIVERGED
+from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
@@ -198,13 +198,13 @@ class Loop:
         if self.scope and (execution := execution_of(self.scope)) and execution.cancellation.is_delivered:
             replay, key = self.scope.run.replay, digest_of([self.scope.id, self.id])
             tools = sorted(each.removeprefix("tool/") for each in self._labels if each.startswith("tool/"))
-            if tools and not replay.notes.get(DIVERGED, key):
+            if tools:
                 warning = (
                     f"agent {self.name!r} was cancelled after calling {', '.join(tools)}. No conversation has that "
                     "turn, so the model may call it again later. If it has an effect, use a step with once_per"
                 )
                 warn_once(warning)
-                replay.notes.add(DIVERGED, key, {"new": "", "warning": warning})
+                replay.notes.add_warning(key, warning)
 
     def has_begun(self, label: str, place: JSON) -> bool:
         """Return whether an earlier execution has stored this call, with or without its result."""
@@ -270,7 +270,7 @@ class _Series:
         elif count > len(self._stored):
             notes, key = scope.run.replay.notes, digest_of([scope.id, self._name, count])
             given = note.value["given"] if (note := notes.get(BEGUN, key)) else {}
-            notes.add(BEGUN, key, {"given": {**given, topic: digest}, "names": notes.drop([note] if note else [])})
+            notes.replace(BEGUN, key, {"given": {**given, topic: digest}})
         return False
 
 

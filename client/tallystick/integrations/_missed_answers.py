@@ -10,7 +10,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.question_names import id_in_workflow
 from tallystick.errors import Invalid, NotFound
 from tallystick.runs.identity import ASK, ONCE
-from tallystick.runs.notes import BEGUN, DIVERGED, Note
+from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import Execution
@@ -46,10 +46,10 @@ class MissedAnswers:
         due, calls = self._due[scope.id], self._calls[scope]
         calls.setdefault(label, set()).add(name)
         if label == ASK and not due.pop(name, None) and not self._notes.get(BEGUN, key := digest_of([ASK, name])):
-            replaced = self._notes.drop([due.pop(next(iter(due)))] if due else [])  # It may only have another text.
+            replaced = [due.pop(next(iter(due)))] if due else []  # It may only have another text.
             before = {each: len(names) for each, names in calls.copy().items()}
-            value = {"asked_in": self._step.id, "scope": scope.id, "call": name, "before": before, "names": replaced}
-            self._notes.add(BEGUN, key, value)
+            value = {"asked_in": self._step.id, "scope": scope.id, "call": name, "before": before}
+            self._notes.replace(BEGUN, key, value, replaced)
         is_effect = uses_key or name.startswith(ONCE) or label.startswith("tool/")
         is_new = name == scope.inside or not self._run.replay.stored.get(name)
         if is_effect and is_new and any(len(calls[label]) > n.value["before"].get(label, 0) for n in [*due.values()]):
@@ -64,4 +64,4 @@ class MissedAnswers:
         """Warn if a tool or task has returned without a due answer. It may have had an effect without a key."""
         if self._due.pop(scope.id, None):
             warn_once(text := f"{caller} has ended without the answer that it waited for. Check if it has ignored a no")
-            self._notes.add(DIVERGED, digest_of([ASK, scope.id]), {"new": "", "warning": text})
+            self._notes.add_warning(digest_of([ASK, scope.id]), text)

@@ -29,9 +29,7 @@ def check_first_key(scope: Scope, label: str, *, is_own: bool) -> Invalid | None
             await notes.write()
 
     def store(**value: object) -> None:
-        run.loop.call_soon_threadsafe(
-            lambda: notes.add(BEGUN, key, {**value, "names": notes.drop(filter(None, [notes.get(BEGUN, key)]))})
-        )
+        run.loop.call_soon_threadsafe(notes.replace, BEGUN, key, value)
         asyncio.run_coroutine_threadsafe(write(), run.loop)
 
     if note and note.value["is_own"] == is_own:

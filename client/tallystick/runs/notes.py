@@ -136,6 +136,15 @@ class Notes:
         self._unwritten[note] = None
         return note
 
+    def replace(self, kind: str, key: str, value: dict[str, Any], others: Iterable[Note] = ()) -> None:
+        """Add a note that withdraws the earlier one with its key, and `others` too."""
+        self.add(kind, key, {**value, "names": self.drop(filter(None, [self.get(kind, key), *others]))})
+
+    def add_warning(self, key: str, warning: str) -> None:
+        """Add one of the run's warnings, unless it has one for this key."""
+        if self.get(DIVERGED, key) is None:
+            self.add(DIVERGED, key, {"new": "", "warning": warning})
+
     async def write(self) -> None:
         """Store the notes that were added. A run calls this before it does anything that may depend on them."""
         if self._unwritten:

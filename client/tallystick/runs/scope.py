@@ -148,7 +148,7 @@ class Scope:
             owner[key] = deepcopy(first.setdefault(path, made))
             is_same &= first[path] == made
         if note is None or first != note.value["fields"]:  # The type may have gained a field.
-            notes.add(DEFAULTS, note_key, {"fields": first, "names": notes.drop([note] if note else [])})
+            notes.replace(DEFAULTS, note_key, {"fields": first})
         return filled, is_same
 
     def caller(self, *, is_thread: bool | None = None) -> Caller:

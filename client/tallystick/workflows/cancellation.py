@@ -21,7 +21,7 @@ from typing import Final
 from tallystick._model.digests import digest_of
 from tallystick.runs.failures import cancels_of_task
 from tallystick.runs.identity import APPROVAL, CHILD
-from tallystick.runs.notes import CANCELLED, DIVERGED, Note
+from tallystick.runs.notes import CANCELLED, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
@@ -187,7 +187,7 @@ class Cancellation:
             "inside that call may not have run. Check what it has left, and move its cleanup into the workflow"
         )
         logger.warning("%s", warning)
-        self._scope.run.replay.notes.add(DIVERGED, call.key, {"new": "", "warning": warning})
+        self._scope.run.replay.notes.add_warning(call.key, warning)
 
     def rests(self, call: Call) -> None:
         """Record that a call has no effect until it is admitted again."""

@@ -98,5 +98,5 @@ class Delays:
         return self._notes.get(DELAY, digest_of([key, self._stored.retries]))
 
     def _replace(self, key: str, forgotten: Iterable[Note] = (), **value: object) -> None:
-        names, retries = self._notes.drop(filter(None, [self._note(key), *forgotten])), self._stored.retries
-        self._notes.add(DELAY, digest_of([key, retries]), {**value, "names": names, "retries": retries})
+        retries = self._stored.retries
+        self._notes.replace(DELAY, digest_of([key, retries]), {**value, "retries": retries}, forgotten)

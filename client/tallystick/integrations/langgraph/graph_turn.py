@@ -353,8 +353,7 @@ class _Turn:
         with outside_runs():
             note = replay.notes.get(BEGUN, call.key)
             if (note or pause_s > STORED_PAUSE_S) and not self._scope.inside:  # The run may give up its worker.
-                names = replay.notes.drop([note] if note else [])
-                replay.notes.add(BEGUN, call.key, {"failures": dict(failures), "checkpoints": done, "names": names})
+                replay.notes.replace(BEGUN, call.key, {"failures": dict(failures), "checkpoints": done})
                 await replay.log.store_begin(call.name)
             await self._execution.control.pause(call, failures[part.task], error_line(error, replay.guard), pause_s)
         return True
@@ -380,9 +379,7 @@ class _Turn:
         return not over.done()
 
     def _note_shape(self) -> None:
-        notes = self._scope.run.replay.notes
-        names = notes.drop(filter(None, [notes.get(BEGUN, self._shape_key)]))
-        notes.add(BEGUN, self._shape_key, {"shape": self._shape, "names": names})
+        self._scope.run.replay.notes.replace(BEGUN, self._shape_key, {"shape": self._shape})
 
     async def _flush(self) -> None:
         with outside_runs():

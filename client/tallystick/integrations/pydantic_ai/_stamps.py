@@ -28,7 +28,7 @@ def restore_stamps(loop: Loop, step: int, messages: Iterable[ModelMessage], *fie
     note = notes.get(DEFAULTS, key)
     first = {path: str(value) for path, (_, _, value) in found.items()} | (note.value["fields"] if note else {})
     if first != (note.value["fields"] if note else {}):  # A deploy may have added a part.
-        notes.add(DEFAULTS, key, {"fields": first, "names": notes.drop([note] if note else [])})
+        notes.replace(DEFAULTS, key, {"fields": first})
     for path, (owner, field, value) in found.items():
         if first[path] != str(value):
             setattr(owner, field, datetime.fromisoformat(first[path]) if isinstance(value, datetime) else first[path])
