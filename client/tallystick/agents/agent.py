@@ -1429,10 +1429,12 @@ class Agent:
         Args:
             function: A plain function that gets the current content and changes it. If it raises, nothing changes. It
                 runs on the client's event loop and may be called again after a crash, so it should do nothing else.
-            key: Identifies this edit in a replay, in place of a lambda's text and the values that were captured.
+            key: Identifies this edit in a replay, in place of a lambda's text and the values that were captured. In
+                a step, tool or graph node, each edit needs its own.
 
         Raises:
-            Invalid: The call is not made in a workflow of this agent, or the edit is larger than 1 MiB.
+            Invalid: The call is not made in a workflow of this agent or lacks a needed key, the function changes a
+                captured variable, or the edit is larger than 1 MiB.
             NotFound: The context was deleted after this run had begun to use it.
             Undecided: The edit was interrupted, and the nodes can no longer find out whether they have it.
         """
@@ -1449,7 +1451,7 @@ class Agent:
             findings = (await agent.read_context("plan"))["findings"]
 
         Args:
-            key: Distinguishes this call from reads of the same context in parallel threads or tasks.
+            key: Distinguishes this call from equal reads in parallel threads or tasks, or under a lost claim.
 
         Raises:
             Invalid: The call is not made in a workflow of this agent.

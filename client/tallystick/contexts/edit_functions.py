@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 from tallystick._inspection.closures import captured, lambda_text
 from tallystick._model.conversion import is_model, to_json
 from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON
 from tallystick.errors import Invalid
-from tallystick.runs.pitfalls import plain_fields
 
 
 def name_of(function: object, *, by_text: bool = True) -> str:
@@ -22,33 +20,47 @@ def name_of(function: object, *, by_text: bool = True) -> str:
     return (by_text and lambda_text(_unbound(function))) or getattr(_unbound(function), "__name__", "")
 
 
-def plain_inputs(function: object) -> dict[str, str]:
-    """Return digests of the JSON values that a function brings along. They are to an edit what arguments are."""
-    inputs = _inputs(function)
-    for name, value in list(inputs.items()):
-        inputs |= {f"{name}.{field}": getattr(value, field, None) for field in sorted(_required_fields(value))}
-    return plain_fields(SimpleNamespace(**inputs))
+def input_digests(function: object, *, as_identity: bool = False) -> dict[str, str]:
+    """Return digests of the values that a function brings along. They are to an edit what arguments are."""
+    digests, unsure = {}, list[str]()
+    for name, value in _inputs(function).items():
+        with suppress(Invalid, RuntimeError):  # It contains itself, or another thread is changing it.
+            digests[name] = digest_of(to_json(_comparable(value, unsure)))
+    if as_identity and unsure:
+        raise Invalid(
+            f"the function of agent.edit_context has captured {unsure[0]}, whose default_factory may give a replay "
+            "another value. Give the edit a `key`"
+        )
+    return digests
 
 
-def fingerprint(function: object) -> str:
-    """Return a digest of all values of a function, including objects and other functions.
+def _comparable(value: object, unsure: list[str]) -> object:
+    """Return a value with the names of its functions, and with None for clients, locks and the like."""
+    if is_model(value) or is_dataclass(type(value)):
+        return {name: _comparable(getattr(value, name, None), unsure) for name in _given_fields(value, unsure)}
+    if isinstance(value, Mapping):
+        return {key: _comparable(item, unsure) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_comparable(item, unsure) for item in value]
+    with suppress(Invalid, TypeError, ValueError):
+        return name_of(value) if callable(value) else to_json(value)
+    return None
 
-    It doesn't identify an edit, since a new field or a renamed variable would then make the same edit again.
-    """
-    parts: list[JSON] = []
-    for value in _inputs(function).values():
-        with suppress(Invalid, TypeError, ValueError, RuntimeError):
-            parts.append((callable(value) and name_of(value)) or digest_of(to_json(value)))
-    return digest_of(parts)
 
-
-def _required_fields(value: Any) -> list[str]:
-    """Name the fields of a model or dataclass that have no default. A deploy or a factory may change the others."""
+def _given_fields(value: Any, unsure: list[str]) -> list[str]:
+    """Name the fields that don't come from defaults, since a deploy may add those and a factory may vary them."""
     if is_model(value):
-        return [name for name, field in type(value).model_fields.items() if field.is_required()]
-    if is_dataclass(value):
-        return [field.name for field in fields(value) if field.default is MISSING and field.default_factory is MISSING]
-    return []
+        return list(value.model_fields_set)
+    given = []
+    for field in fields(value):
+        if field.default_factory in (MISSING, list, dict, set):
+            default = field.default if field.default_factory is MISSING else field.default_factory()
+            with suppress(ValueError):  # The comparison of an array has no truth value.
+                if getattr(value, field.name, default) != default:
+                    given.append(field.name)
+        else:  # A dataclass doesn't record whether the factory was used.
+            unsure.append(f"{type(value).__name__}.{field.name}")
+    return given
 
 
 def _unbound(function: object) -> object:

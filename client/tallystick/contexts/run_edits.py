@@ -14,18 +14,17 @@ import base64
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Final, cast
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._shared.calls import ClientCalls
-from tallystick.causality.read_tracker import caller_thread
-from tallystick.contexts.edit_functions import fingerprint, name_of, plain_inputs
+from tallystick.contexts.edit_functions import input_digests, name_of
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.run_replica import BACKUP_PAUSE_S, Draft, RunReplica
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Undecided
-from tallystick.runs.notes import DIVERGED, EDIT, Note, Notes
+from tallystick.runs.notes import EDIT, Note, Notes
 from tallystick.runs.pitfalls import differing, warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.retry import is_ordinary, mark_ordinary, refused_by_older_nodes
@@ -45,10 +44,8 @@ _ATTEMPTS: Final = 5
 _PATIENCE_S: Final = 45.0
 """The time limit of a request. It outlasts a compaction, even one whose node has died."""
 
-_editors: Final[WeakKeyDictionary[Scope, dict[str, ref[object]]]] = WeakKeyDictionary()
-"""For each attempt at a step, the task that makes its edits of each identity."""
-_lambdas: Final[WeakKeyDictionary[Scope, dict[str, str]]] = WeakKeyDictionary()
-"""For each scope, the text of the lambda that has used a key."""
+_functions: Final[WeakKeyDictionary[Scope, dict[str, str]]] = WeakKeyDictionary()
+"""For each scope, the name or text of the function that has used a key."""
 
 
 class RunEdits:
@@ -84,9 +81,9 @@ class RunEdits:
         scope = cast("Scope", CURRENT.get())
         if not scope.may_suspend:  # Each attempt at a step reads again, as it does with the agent's own state.
             return cast("dict[str, JSON]", await on_loop(execution.run.loop, in_step))
-        content = await execution.run.call(scope, READ_CONTEXT, [name, key], make)
-        _warn_after_lost_claim(execution, name, key)
-        return cast("dict[str, JSON]", content)
+        if key == "" and not scope.inside:
+            _check_no_lost_claim(execution, name)
+        return cast("dict[str, JSON]", await execution.run.call(scope, READ_CONTEXT, [name, key], make))
 
     async def edit(self, execution: Execution, name: str, function: Callable[[Draft], object], key: str) -> JSON:
         """Edit a context once, and return the function's result. See `Agent.edit_context`."""
@@ -94,21 +91,26 @@ class RunEdits:
         if not callable(function):
             raise Invalid("agent.edit_context needs a function that gets the context", metadata={"field": "function"})
         scope, replay = cast("Scope", CURRENT.get()), execution.run.replay
-        label, own = name_of(function, by_text=key == ""), fingerprint(function) if key == "" else ""
-        if key == "" and label == "<lambda>":
-            raise Invalid(
-                f"a replay could not recognize the lambda that edits context {name!r}, because it has no source file "
-                "or shares its line with another lambda. Give the edit a `key`, or write the function with `def`"
-            )
+        label, is_in_pool = name_of(function, by_text=key == ""), POOL_TASK.get() is not None
+        identity: list[JSON] = [name, label, key]
+        if key == "":
+            _check_needs_no_key(scope, name, label)
+            _check_no_lost_claim(execution, name)
+            identity += input_digests(function, as_identity=True).values()
+        elif scope.inside or label == "<lambda>":
+            _check_own_key(scope, digest_of(identity), name, name_of(function))
 
         def watched(draft: Draft) -> object:
-            before = plain_inputs(function)
+            before = input_digests(function)
             result = function(draft)
-            if changed := differing(before, plain_inputs(function)):
-                warn_once(
+            if changed := differing(before, input_digests(function)):
+                problem = (
                     f"the function of agent.edit_context in workflow {execution.run.workflow} changed "
-                    f"{', '.join(changed)}. A replay skips the function, so that change is lost. Return the value"
+                    f"{', '.join(changed)}. A replay skips the function and would lose that change. Return the value"
                 )
+                if not is_in_pool:  # Otherwise another thread may have made the change.
+                    raise Invalid(problem)
+                warn_once(problem)
             return result
 
         def make(call: Call) -> Awaitable[JSON]:
@@ -116,32 +118,13 @@ class RunEdits:
                 del effect_key
                 # A pause of the agent waits for the block, so it never holds up the turns of other runs.
                 async with execution.gate.step(may_join=True), self._turn(name):
-                    return await self._edit_once(execution, digest_of(call.name), name, watched, own)
+                    return await self._edit_once(execution, digest_of(call.name), name, watched)
 
             return replay.store(call, effect)
 
-        # The next attempt at a step may have got another answer from its model, and must not add that as well.
-        inputs: list[JSON] = [] if key != "" or scope.inside else [*plain_inputs(function).values()]
-        identity: JSON = [name, label, key, inputs]
-        if label == "<lambda>":
-            _check_one_lambda(scope, digest_of(identity), name, name_of(function))
-        if scope.inside:
-            _check_one_task(scope, digest_of(identity))
-        made = cast("dict[str, JSON]", await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name))
-        _warn_after_lost_claim(execution, name, key)
-        if own and made["values"] != own:
-            _warn(
-                execution,
-                f"workflow {execution.run.workflow} skips an edit of context {name!r}, because it takes it for a "
-                "stored edit that had other values. If these are different edits, one is lost and another may "
-                "be made twice. Give each edit a `key`",
-            )
-        return made["result"]
+        return await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name)
 
-    async def _edit_once(
-        self, execution: Execution, key: str, name: str, function: Callable[[Draft], object], own: str
-    ) -> JSON:
-        """Return the result and the fingerprint of the function that has made the edit. `own` is that of this one."""
+    async def _edit_once(self, execution: Execution, key: str, name: str, function: Callable[[Draft], object]) -> JSON:
         notes = execution.run.replay.notes
         await self._settle(execution, name, but=(note := notes.get(EDIT, key)))
         if note is not None and await self._send(notes, note, may_repeat=True) is None:
@@ -151,11 +134,10 @@ class RunEdits:
             replica.take_writer(self._writers.take_kept(name))
             unused = replica.kept_writer()
             try:
-                update, returned = replica.edit(function)
+                update, result = replica.edit(function)
             except Exception:
                 self._writers.keep(name, unused)
                 raise
-            result: JSON = {"result": returned, "values": own}
             refusal = None
             if update:
                 request = context_pb2.EditForRunRequest(
@@ -259,36 +241,36 @@ class RunEdits:
         return context_pb2.ContextRef(namespace=self._namespace, name=name)
 
 
-def _warn(execution: Execution, warning: str) -> None:
-    """Log a warning, and store it with the run, since the log has it only for the first run of a process."""
-    warn_once(warning)
-    notes = execution.run.replay.notes
-    if notes.get(DIVERGED, key := digest_of([warning])) is None:
-        notes.add(DIVERGED, key, {"new": "", "warning": warning})
-
-
-def _warn_after_lost_claim(execution: Execution, name: str, key: str) -> None:
-    if execution.has_lost_claim and key == "":
-        _warn(
-            execution,
-            f"a retried run of workflow {execution.run.workflow} has lost a task, so a read or an edit of context "
-            f"{name!r} may be taken for one that it made for that task. Pass the task as the `key` of these calls",
-        )
-
-
-def _check_one_task(scope: Scope, digest: str) -> None:
-    """Refuse equal edits from several tasks of a step. Outside steps, `WorkflowControl` checks their order."""
-    task = POOL_TASK.get() or caller_thread.get() or asyncio.current_task()
-    if _editors.setdefault(scope, {}).setdefault(digest, ref(task))() is not task:
+def _check_needs_no_key(scope: Scope, name: str, label: str) -> None:
+    if scope.inside:  # Other values can mean another edit, or the same one with a model's new answer.
         raise Invalid(
-            "two tasks or threads of one step call agent.edit_context, and a later attempt could take one edit for "
-            "the other. Give each a `key`"
+            f"an edit of context {name!r} in a step, tool or graph node needs a `key`, by which a later attempt "
+            'recognizes it. Pass one that says what the edit is for, such as key="summary" or the id of an item'
+        )
+    if label == "<lambda>":
+        raise Invalid(
+            f"a replay could not recognize the lambda that edits context {name!r}, because it has no source file "
+            "or shares its line with another lambda. Give the edit a `key`, or write the function with `def`"
         )
 
 
-def _check_one_lambda(scope: Scope, digest: str, name: str, text: str) -> None:
-    """Refuse a second lambda under one key. If its text is unknown, it counts as another one."""
-    texts = _lambdas.setdefault(scope, {})
+def _check_no_lost_claim(execution: Execution, name: str) -> None:
+    if execution.run.replay.divergence.has_lost_claim:
+        raise Invalid(
+            f"run {execution.id!r} has lost a task before its retry, so a read or an edit of context {name!r} without "
+            "a `key` could be taken for one that it made for that task. Start a new run. To let such a retry "
+            "continue in future, pass the task as the `key` of these calls"
+        )
+
+
+def _check_own_key(scope: Scope, digest: str, name: str, text: str) -> None:
+    """Refuse a key that a step uses twice, or that two lambdas use. One whose text is unknown counts as another."""
+    texts = _functions.setdefault(scope, {})
+    if digest in texts and scope.inside:
+        raise Invalid(
+            f"a step, tool or graph node edits context {name!r} twice with the same `key`, so a later attempt could "
+            "take one edit for the other. Give each a `key` of its own"
+        )
     if digest in texts and (texts[digest] != text or text == "<lambda>"):
         raise Invalid(
             f"two lambdas edit context {name!r} with the same `key`, so a replay could take one for the other. "

@@ -75,6 +75,7 @@ class Divergence:
         kept: by the name of a stored call, the note by which another call of this execution has kept it.
         mixed_up: the stored calls whose results may have gone to other calls.
         was_retried: the run has failed before.
+        has_lost_claim: it is a retry, and someone else has taken one of its tasks.
         is_strict: the run belongs to a strict workflow or worker.
         is_busy: returns whether other tasks are known to be on their way to further calls.
         decide: gets a call, the stored ones and the warning. It holds the run, or returns None for a mere warning.
@@ -87,7 +88,7 @@ class Divergence:
         self.is_busy: Callable[[], bool] = lambda: False
         self.decide: Callable[[Call, Sequence[StoredCall], str], Awaitable[Decision | None]] | None = None
         self._agent, self._stored, self._notes, self._log = agent, stored, notes, log
-        self.was_retried = self.is_strict = False
+        self.was_retried = self.is_strict = self.has_lost_claim = False
         self.mix_ups: Final = MixUps(stored, origins)
         self.candidates: Final = Candidates(stored, origins, self.mix_ups, notes, log)
         self.kept: Final[dict[str, Note]] = {}
@@ -172,7 +173,7 @@ class Divergence:
         self.mixed_up.append(stored)
         if self._notes.get(DIVERGED, key := digest_of([call.digest])) is None:
             logger.warning("%s", warning := f"a run of agent {self._agent} goes another way in its replay: {problem}")
-            self._notes.add(DIVERGED, key, {"new": "", "warning": warning})
+            self._notes.add_warning(key, warning)
 
     def warn_of_postponed(self, scope: Scope) -> None:
         """At the end of a plain run's execution, warn about the stored calls that its pools never asked for."""
@@ -192,7 +193,7 @@ class Divergence:
                 "place, that effect has happened twice. `tallystick agent steps` lists the calls"
             )
             logger.warning("%s", warning)
-            self._notes.add(DIVERGED, left[0].id, {"new": "", "warning": warning})
+            self._notes.add_warning(left[0].id, warning)
         if left or self.mixed_up:
             await self._notes.write()
 
@@ -210,6 +211,8 @@ class Divergence:
         problem = f"it calls {call.label}{_difference(call, passed[0])}, so that effect may happen twice"
         if self.first_new not in ("", call.label):
             problem += f". Its first new call was {self.first_new}"
+        if self.has_lost_claim:
+            problem += ". The run has lost a task. If the stored call was for that task, this one should be made"
         if set(passed) == await self._stored.inside_asked_steps(passed, call.caller.scope):
             problem += (
                 ". The stored call doesn't say whether it was made inside another step. If it was, and the code is "

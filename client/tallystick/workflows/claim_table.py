@@ -93,7 +93,8 @@ class ClaimInfo:
     @property
     def who(self) -> str:
         """The run or the actor that has claimed the task, for messages."""
-        return f"run {self.run.id!r} of agent {self.run.agent!r}" if self.run else repr(self.actor)
+        actor = repr(self.actor) if self.actor else "a client without an actor"
+        return f"run {self.run.id!r} of agent {self.run.agent!r}" if self.run else actor
 
     @property
     def is_finished(self) -> bool:

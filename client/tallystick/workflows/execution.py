@@ -147,7 +147,6 @@ class Execution:
         self.is_free_of_pause: Final = stored.is_free_of_pause
         self.is_under_budget: Final = stored.is_under_budget
         self.children: Final = FailedChildren(self.store, stored)
-        self.has_lost_claim = False
         self.claims: Final[list[HeldClaim]] = []
         self.is_end_stored = False
         self._was_stopped = self._has_given_up = False

@@ -125,7 +125,7 @@ async def claim(execution: Execution, context: str, board: str, task: str) -> Ru
             try:
                 await held.take_again()
             except StaleOwner:
-                execution.has_lost_claim = True
+                execution.run.replay.divergence.has_lost_claim = True
                 raise
     execution.claims.append(held)
     return RunClaim(held)
@@ -208,8 +208,7 @@ class _Held:
         return self._notes.get(CLAIM, digest_of([self.info.holder, what]))
 
     def _add_note(self, what: str, **value: int) -> None:
-        replaced = self._notes.drop(filter(None, [self._note(what)]))
-        self._notes.add(CLAIM, digest_of([self.info.holder, what]), {**value, "names": replaced})
+        self._notes.replace(CLAIM, digest_of([self.info.holder, what]), value)
 
 
 async def _change(execution: Execution, log: str, task: str, word: str, change: ClaimChange) -> None:

@@ -74,11 +74,12 @@ async def wait_for(
         if (await store.get(execution.agent[1], execution.id, is_brief=True)).can_wait_for_values:
             first.append(await compare(store, condition))
             condition.has_existed = first[0].exists
-            await execution.waits.record_when_met(condition)
+            await execution.tell_node(condition=condition)  # The nodes record when it is met, even without a worker.
 
     is_timed = bool(timeout_s or contestants_in(cast("Scope", CURRENT.get())))
     look, came = partial(_value, execution, condition, first, is_timed=is_timed), partial(_came, execution, condition)
-    return await execution.waits.recorded(WAIT_FOR, identity, timeout_s, look, came, begin)
+    value = await execution.waits.recorded(WAIT_FOR, identity, timeout_s, look, came, begin)
+    return decode(text) if value is None and not condition.differs else value  # A root without edits is empty.
 
 
 async def compare(store: WorkflowStore, condition: pb.ValueCondition, run: int = 0) -> pb.CompareValueResponse:
@@ -129,7 +130,7 @@ async def _value(
             notes.add(EXISTED, key, {})
         condition.has_existed = found.exists
         if is_timed and not is_first:
-            await execution.waits.record_when_met(condition)
+            await execution.tell_node(condition=condition)
         look = partial(_changed, store, condition, pause_s)
         is_over, pause_s = not await execution.waits.waiting(replace(wait, condition=condition), look), _LOOK_AGAIN_S
 

@@ -86,12 +86,6 @@ class Waits:
         # The node that has stored it may have had a wrong clock, which must end no wait early.
         return 0 < (until_unix_ms := wait.until_unix_ms or 0) < unix_ms and until_unix_ms < await self.now_unix_ms()
 
-    async def record_when_met(self, condition: workflow_pb2.ValueCondition) -> None:
-        """Let the nodes record when a condition is next met, since this worker may be gone by then."""
-        request, run = workflow_pb2.AddOutputRequest(), self._stored
-        request.batches.add(agent=self._store.ref(run.agent), number=run.number, epoch=run.epoch, condition=condition)
-        await self._store.write(lambda stub: stub.AddOutput, request)
-
     async def recorded(
         self,
         label: str,

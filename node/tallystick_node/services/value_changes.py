@@ -63,7 +63,7 @@ class Content:
         """Return whether the value is the awaited one."""
         is_root = not condition.branch and condition.path.count("/") <= 1
         if is_root and condition.digest in _EMPTY and self.value_at(condition.path) is None:
-            return False
+            return self.exists and not condition.differs
         if condition.path not in self._digests:
             self._digests[condition.path] = value_digest(self.value_at(condition.path)).hex()
         return (self._digests[condition.path] == condition.digest) != condition.differs

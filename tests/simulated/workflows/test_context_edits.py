@@ -152,7 +152,6 @@ async def edit_badly(agent):
     async def waiting(plan):
         add_finding(plan)
 
-    kept = []
     await agent.edit_context("plan", add_finding)
     for function, error in (
         (give_up, KeyError),
@@ -162,9 +161,9 @@ async def edit_badly(agent):
     ):
         with pytest.raises(error):
             await agent.edit_context("plan", function)
-    await agent.edit_context("plan", lambda plan: kept.append(plan.list("findings")))
+    await agent.edit_context("plan", lambda plan: happened.append(plan.list("findings")))
     with pytest.raises(tallystick.Invalid, match="until the function returns"):
-        kept[0].append("late")
+        happened[-1].append("late")
     return await agent.edit_context("plan", add_finding)
 
 
@@ -181,7 +180,7 @@ async def test_failed_edits_change_nothing_and_a_worker_keeps_one_writer_id(clus
 async def edit_in_parallel(agent, in_step, has_keys):
     async def edit(number):
         await asyncio.sleep(number)
-        await agent.edit_context("plan", add_finding, key=str(number) if has_keys else "")
+        await agent.edit_context("plan", add_finding, key=str(number) if has_keys else "same" * in_step)
 
     async def edit_twice():
         await asyncio.gather(edit(1), edit(2))

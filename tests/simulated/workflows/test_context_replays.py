@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import date
 from functools import partial
+from uuid import UUID, uuid4
 
 import pydantic
 import pytest
@@ -22,12 +24,19 @@ def add_item(item, plan):
 
 
 class Finding(pydantic.BaseModel):
-    text: str
+    text: str = ""
+    id: UUID = pydantic.Field(default_factory=uuid4)
 
 
 @dataclass
 class Remark:
-    text: str
+    text: str = ""
+    lock: object = None
+
+
+@dataclass
+class NumberedRemark(Remark):
+    id: UUID = field(default_factory=uuid4)
 
 
 def add_text(item, plan):
@@ -36,7 +45,9 @@ def add_text(item, plan):
 
 FORMS = {
     "model": lambda item: partial(add_text, Finding(text=item)),
-    "dataclass": lambda item: partial(add_text, Remark(item)),
+    "dataclass": lambda item: partial(add_text, Remark(item, lock=asyncio.Lock())),
+    "nested": lambda item: partial(lambda found, plan: add_text(found[0], plan), [Finding(text=item)]),
+    "date": lambda item: partial(lambda day, plan: add_item(chr(day.year), plan), date(ord(item), 1, 1)),
     "closure": lambda item: lambda plan: add_item(item, plan),
     "default": lambda item: lambda plan, item=item: add_item(item, plan),
     "partial": lambda item: partial(add_item, item),
@@ -54,9 +65,22 @@ async def edits_in_any_order(agent, form):
 
 @pytest.mark.parametrize("form", FORMS)
 @simulated(contexts=True)
-async def test_the_values_of_a_function_identify_its_edit(cluster, client, form, caplog):
+async def test_the_values_of_a_function_identify_its_edit(cluster, client, form):
     assert await client.agent("ann").run(edits_in_any_order, form) == ["a", "b"]
-    assert "skips an edit" not in caplog.text
+
+
+@tallystick.workflow
+async def edits_with_random_default(agent, key):
+    await agent.edit_context("plan", partial(add_text, NumberedRemark("a")), key=key)
+    await agent.sleep(3)
+    return await agent.read_context("plan")
+
+
+@simulated(contexts=True)
+async def test_a_dataclass_with_a_factory_needs_a_key(cluster, client):
+    with pytest.raises(tallystick.Invalid, match=r"NumberedRemark\.id"):
+        await client.agent("ann").run(edits_with_random_default, "")
+    assert await client.agent("bob").run(edits_with_random_default, "a") == {"items": ["a"]}
 
 
 @tallystick.workflow
@@ -64,7 +88,7 @@ async def edits_with_changing_values(agent):
     @tallystick.step
     async def answer_and_edit():
         happened.append("attempt")
-        await agent.edit_context("plan", partial(add_item, len(happened)))
+        await agent.edit_context("plan", partial(add_item, len(happened)), key="answer")
         if len(happened) == 1:
             raise ConnectionError
 
@@ -75,12 +99,32 @@ async def edits_with_changing_values(agent):
 
 
 @simulated(contexts=True)
-async def test_other_values_repeat_no_edit_that_has_a_key_or_is_in_a_step(cluster, client, caplog):
+async def test_other_values_repeat_no_edit_that_has_a_key(cluster, client):
     async with client.worker(edits_with_changing_values):
         run = await client.agent("ann").start(edits_with_changing_values)
         assert await run.result() == [0, 1]
-    assert "skips an edit" in str((await run.info()).warnings)
-    assert "skips an edit" in caplog.text
+    assert not (await run.info()).warnings
+
+
+@tallystick.workflow
+async def skips_item_in_second_attempt(agent, has_keys):
+    @tallystick.step
+    async def add_remaining_items():
+        for item in "bc" if happened else "abc":
+            await agent.edit_context("plan", partial(add_item, item), key=item if has_keys else "")
+            if not happened:
+                happened.append("failed")
+                raise ConnectionError
+
+    await add_remaining_items()
+
+
+@simulated(contexts=True)
+async def test_an_edit_in_a_step_needs_a_key_from_the_first_attempt(cluster, client):
+    with pytest.raises(tallystick.Invalid, match="needs a `key`"):
+        await client.agent("ann").run(skips_item_in_second_attempt, has_keys=False)
+    await client.agent("bob").run(skips_item_in_second_attempt, has_keys=True)
+    assert await client.stored_context("plan").to_json() == {"items": ["a", "b", "c"]}
 
 
 @tallystick.workflow
@@ -89,18 +133,18 @@ async def edits_carelessly(agent):
         await agent.edit_context("plan", lambda plan: add_item("failed", plan))
         raise ConnectionError
     await agent.edit_context("plan", lambda plan: add_item("done", plan))
-    seen = []
-    await agent.edit_context("plan", lambda plan: seen.extend(plan.list("items")))
+    left = ["lost"]
+    await agent.edit_context("plan", lambda plan: add_item(left.pop(), plan))
 
 
 @simulated(contexts=True)
-async def test_another_lambda_and_a_changed_variable_get_warnings(cluster, client, caplog):
+async def test_another_lambda_gets_a_warning_and_a_changed_variable_is_refused(cluster, client, caplog):
     with pytest.raises(ConnectionError):
         await client.agent("ann").run(edits_carelessly)
     happened.append("done")
-    await client.agent("ann").run(edits_carelessly)
+    with pytest.raises(tallystick.Invalid, match="changed left"):
+        await client.agent("ann").run(edits_carelessly)
     assert await client.stored_context("plan").to_json() == {"items": ["failed", "done"]}
-    assert "changed seen" in caplog.text
     assert "may happen twice" in caplog.text
 
 
@@ -223,26 +267,32 @@ async def test_the_research_team_neither_repeats_a_finding_nor_reuses_a_plan(clu
 
 
 @tallystick.workflow
-async def goes_on_after_lost_task(agent, has_keys):
+async def goes_on_after_lost_task(agent, keyless):
     for task in "ab":
         with suppress(tallystick.StaleOwner):
             await agent.claim("plan", "tasks", task)
-            await agent.edit_context("plan", partial(add_item, "begun"), key=task if has_keys else "")
+            await agent.read_context("plan", key="" if keyless == "read" else task)
+            await agent.edit_context("plan", partial(add_item, "begun"), key="" if keyless == "edit" else task)
             if task == "a":
                 raise ConnectionError
 
 
-@pytest.mark.parametrize("has_keys", [False, True])
+@pytest.mark.parametrize("keyless", ["read", "edit", ""])
 @simulated(contexts=True)
-async def test_an_edit_without_a_key_warns_after_a_lost_task(cluster, client, has_keys):
+async def test_reads_and_edits_need_keys_after_a_lost_task(cluster, client, keyless):
     async with client.context("plan") as plan, client.worker(goes_on_after_lost_task):
-        run = await client.agent("ann").start(goes_on_after_lost_task, has_keys)
+        run = await client.agent("ann").start(goes_on_after_lost_task, keyless)
         with pytest.raises(ConnectionError):
             await run.result()
         await plan.board("tasks").claim("a")
         await run.retry()
-        await run.result()
-        assert ("has lost a task" in str((await run.info()).warnings)) != has_keys
+        if keyless:
+            with pytest.raises(tallystick.Invalid, match="has lost a task"):
+                await run.result()
+        else:
+            await run.result()
+            assert "has lost a task" in str((await run.info()).warnings)
+    assert (await client.stored_context("plan").to_json())["items"] == ["begun"] * (1 if keyless else 2)
 
 
 @simulated(contexts=True)
@@ -280,7 +330,7 @@ async def reads_in_step(agent):
     async def poll_the_plan():
         if content := await agent.read_context("plan"):
             return content
-        await agent.edit_context("plan", partial(add_item, 1))
+        await agent.edit_context("plan", partial(add_item, 1), key="first")
         raise ConnectionError
 
     return await poll_the_plan()

@@ -241,3 +241,12 @@ async def test_a_short_wait_gets_a_value_that_is_there_and_leaves_nothing_to_com
     await put(client, "agent", 3)
     await asyncio.sleep(5)
     assert not reads
+
+
+@simulated(contexts=True)
+async def test_a_root_without_edits_equals_an_empty_one_once_its_context_exists(cluster, client):
+    async with client.worker(waits_for_value):
+        run = await client.agent("ann").start(waits_for_value, "context", {"path": "/open", "equals": 0})
+        await has_status(run, "waiting")
+        await client.create_context("plan")
+        assert await run.result(timeout_s=10) == 0
