@@ -18,7 +18,7 @@ async def hold_lease(agent, _folder):
 
 
 async def hold_claim(agent, _folder):
-    await agent.edit_context("plan", lambda plan: plan.board("tasks").add("t1"))
+    await agent.edit_context("plan", lambda plan: plan.board("tasks").add("t1"), key="t1")
     async with agent.client.context("plan") as plan, await plan.board("tasks").claim("t1"):
         await agent.sleep(5)
 
