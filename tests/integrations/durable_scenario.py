@@ -156,7 +156,7 @@ class DurableScenario:
 
     @pytest.mark.slow
     @pytest.mark.parametrize("text", ["wait", "buy"], ids=["in a tool", "at the approval"])
-    def test_the_turn_after_a_cancel_works(self, text):
+    def test_the_turn_after_a_cancel_knows_the_finished_tool_calls(self, text):
         async def scenario(cluster, client):
             async with client.worker(self.turn):
                 run = await client.agent("ann").start(self.turn, text)
@@ -167,10 +167,52 @@ class DurableScenario:
                 assert [each async for each in client.questions()] == []
                 for later in ("hello", "bye"):
                     assert await self._say(client, later) == f"done: {later}"
+            messages = await self.conversation(client, "ann")
+            assert [each.text for each in messages if each.role == "user"] == [text, "hello", "bye"]
+            booked = [each.text for each in messages if each.text.startswith("booked")]
+            assert booked == (["booked 9"] * 2 if text == "buy" else ["booked 1"])
+            assert not (await run.info()).warnings
             assert len(world.bank) == 2
             assert set(world.begun.values()) == {1}
 
         simulate(scenario)
+
+    @pytest.mark.long
+    def test_a_kill_during_a_cancel_leaves_the_turn_in_the_conversation_once(self):
+        async def scenario(cluster, client, writes):
+            async with client.worker(self.turn):
+                run = await client.agent("ann").start(self.turn, "buy")
+                await has_status(run, "waiting")
+            await run.cancel()
+            ended = asyncio.gather(run.result(), return_exceptions=True)
+            async with _mortal_worker(cluster, self.turn, writes) as death:
+                await asyncio.wait([death, ended], return_when=asyncio.FIRST_COMPLETED)
+            async with client.worker(self.turn):
+                await has_status(run, "cancelled")
+                assert await self._say(client, "hello") == "done: hello"
+            texts = Counter(each.text for each in await self.conversation(client, "ann"))
+            assert (texts["buy"], texts["booked 9"]) == (1, 2), writes
+            return death.done()
+
+        assert next(writes for writes in itertools.count(1) if not simulate(scenario, writes)) > 1
+
+    @pytest.mark.long
+    def test_a_cancel_while_a_turn_is_saved_leaves_it_in_the_conversation_once(self):
+        async def scenario(cluster, client, delay_ms):
+            world.is_down = False
+            async with client.worker(self.turn):
+                run = await client.agent("ann").start(self.turn, "fail")
+                while ("fail", 1) not in world.finished:
+                    await cluster.sleep(0.002)
+                await cluster.sleep(delay_ms / 1000)
+                await asyncio.gather(run.cancel(), run.result(), return_exceptions=True)
+            texts = Counter(each.text for each in await self.conversation(client, "ann"))
+            assert (texts["fail"], texts["booked 2"]) == (1, 1), delay_ms
+            return await run.status()
+
+        statuses = (simulate(scenario, delay_ms) for delay_ms in itertools.count(0, 4))
+        assert next(statuses) == "cancelled"
+        assert next(each for each in statuses if each != "cancelled") == "done"
 
     @pytest.mark.slow
     @pytest.mark.parametrize("is_older", [False, True])

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import count
 
 import pytest
@@ -29,6 +29,10 @@ async def replayed(agent):
 @tallystick.step
 async def pay_in_step(amount, *, effect_key):
     world.bank[effect_key] = amount
+
+
+@tallystick.step(name="older_turn_once", once_per="order")
+async def older_turn_once(order): ...
 
 
 def execute(body, answers=(), deploy=lambda: None, retries=0):
@@ -180,7 +184,7 @@ class LoopChecks:
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("effect", [pay_now, pay_in_step])
     def test_a_no_stops_a_tool_that_has_lost_its_question(self, effect):
-        with pytest.raises(Exception, match="no longer asks the question"):
+        with pytest.raises(Exception, match="no longer reaches the question"):
             self.change_waiting_tool(["Pay?"], [effect], answer=False)
         assert not world.bank
 
@@ -221,6 +225,96 @@ class LoopChecks:
         executions = count()
         execute(body)
         assert ["former_turn" in each for each in PROGRAM["warnings"]] == [True] * is_replaced
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("change", ["new step first", "old step later", "in a new step", "in a tool", "once_per"])
+    def test_a_replaced_step_is_noticed_beside_other_changes(self, change):
+        @tallystick.step
+        async def older_turn(order): ...
+
+        @tallystick.step
+        async def other(text=""):
+            return text and await self.say(text)
+
+        async def pay(amount: int) -> None:
+            if not next(executions):
+                if change == "old step later":
+                    await other()
+                await (older_turn_once if change == "once_per" else older_turn)(amount)
+            elif change == "in a new step":
+                await other("hello")
+            else:
+                if change == "new step first":
+                    await other()
+                await self.say("hello")
+                await other()
+            await tallystick.current_run().agent.sleep(60)
+
+        executions = count()
+        execute(lambda _: self.pay_once(pay) if change == "in a tool" else pay(1))
+        (warning,) = PROGRAM["warnings"]
+        assert "older_turn" in warning
+        assert ".other" not in warning
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("answer", [True, False])
+    def test_a_question_with_its_own_id_may_be_skipped_only_after_a_yes(self, answer):
+        async def pay(amount: int) -> None:
+            if not next(executions):
+                await tallystick.current_run().agent.ask("Pay?", id="order-7")
+            await pay_now(amount)
+
+        executions = count()
+        with nullcontext() if answer else pytest.raises(Exception, match="no longer reaches"):
+            execute(lambda _: self.pay_once(pay), [answer])
+        assert len(world.bank) == answer
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("removed", ["question", "step", "nothing"])
+    def test_a_no_inside_a_step_holds_after_a_deploy_and_a_retry(self, removed):
+        gone = set()
+
+        @tallystick.step
+        async def confirm():
+            return "question" in gone or await tallystick.current_run().agent.ask("Pay?")
+
+        async def pay(amount: int) -> None:
+            if "step" in gone or await confirm():
+                await pay_now(amount)
+
+        async def scenario(_cluster, client):
+            async with client.worker(replayed):
+                run = await client.agent("ann").start(replayed)
+                question = await until(lambda: anext(client.questions(), None))
+            gone.add(removed)
+            await client.answer(question.id, value=False)
+            async with client.worker(replayed):
+                for _ in range(0 if removed == "nothing" else 2):
+                    with pytest.raises(Exception, match="no longer reaches"):
+                        await run.result()
+                    await run.retry()
+                await has_status(run, "done" if removed == "nothing" else "failed")
+
+        PROGRAM["body"] = lambda _: self.pay_once(pay)
+        simulate(scenario)
+        assert not world.bank
+
+    @pytest.mark.long
+    @pytest.mark.parametrize("caught", [(), (TimeoutError,)])
+    def test_a_late_no_is_not_due_once_its_step_has_ended(self, caught):
+        @tallystick.step(attempts=1)
+        async def offer_veto():
+            with suppress(*caught):
+                await tallystick.current_run().agent.ask("Pay?", timeout_s=1)
+
+        async def pay(amount: int) -> None:
+            with suppress(TimeoutError):
+                await offer_veto()
+            await tallystick.current_run().agent.sleep(60)
+            await pay_now(amount)
+
+        execute(lambda _: self.pay_once(pay), [False])
+        assert list(world.bank.values()) == [2]
 
     def test_nobody_is_asked_about_a_call_that_happened_before_a_deploy_added_its_approval(self):
         versions = iter([False, True])

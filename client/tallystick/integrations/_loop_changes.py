@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from dataclasses import replace
 from functools import cached_property, partial
+from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._missed_answers import MissedAnswers
 from tallystick.integrations._moved_keys import check_first_key
-from tallystick.runs.identity import APPROVAL, ASK, NOTE, STEP, STEP_LABELS, call_digest, call_name
-from tallystick.runs.notes import BEGUN, KEPT
-from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.candidates import CANDIDATES
+from tallystick.runs.identity import ASK, CHILD, NOTE, STEP_LABELS, call_digest, call_name
+from tallystick.runs.notes import KEPT, PASSED
+from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
+
+APPROVAL: Final = "approval/"
+_OF_ADAPTERS: Final = (APPROVAL, "model/", "tool/", "agent/", "output/", "withdraw/", "session/", "conversation/")
 
 
 class ToolCalls:
@@ -70,16 +74,16 @@ async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[obj
     answers, has_used_key = MissedAnswers(scope), False
     refusal: Invalid | None = None
 
-    def check(label: str, name: str, uses_key: bool) -> None:
+    def check(action: Action) -> None:
         nonlocal refusal, has_used_key
-        refusal = refusal or answers.check_call(scope, tool, label, name, uses_key=uses_key)
-        if uses_key and not (has_used_key or refusal):
-            has_used_key, refusal = True, check_first_key(scope, tool, is_own=name == scope.inside)
+        refusal = refusal or answers.check_call(scope, tool, action)
+        if action.uses_key and action.scope is scope and not (has_used_key or refusal):
+            has_used_key, refusal = True, check_first_key(scope, tool, is_own=action.name == scope.inside)
         if refusal:
             raise refusal
 
     await answers.load()
-    scope.on_call, scope.on_key_read = check, partial(check, "effect_key", scope.inside, uses_key=True)
+    scope.on_call, scope.on_key_read = check, partial(scope.report, "effect_key", scope.inside, uses_key=True)
     result = await body()
     if refusal:  # The tool or its framework has caught it.
         raise refusal
@@ -87,43 +91,41 @@ async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[obj
     return result
 
 
-async def check_replaces_no_step(scope: Scope, name: str) -> None:
-    """Refuse a new loop at the place of a step that the code no longer has. That step may have run the same turn."""
-    replay = scope.run.replay
-    if _is_of_program(scope, replay.divergence.first_new):  # Another step has taken that place.
-        return
-    if step := await _next_step(scope, replay.stored.undefined_labels()):
+async def check_replaced_steps(scope: Scope, name: str, *, has_key: bool) -> None:
+    """Check a new loop against the stored steps that the replay hasn't asked for, which may have run the same turn.
+
+    The run warns at its end if it never asks for one of them. A loop at the very place of a removed step is refused.
+    """
+    replay, steps = scope.run.replay, await _unasked_steps(scope)
+    own = [each for each in steps if not each.lasting and "".join(each.origin.outer_ids[-1:]) == scope.id]
+    step = next((each for each in own if each.is_undefined and each.seq > replay.stored.asked_seq), None)
+    if step and not (has_key or _is_of_program(scope, replay.divergence.first_new)):  # A new step may replace it.
         raise Invalid(
             f"agent {name!r} is run where this run has stored the step {step.label}, which the code no longer has. If "
             "that step ran the agent, its tools would be repeated. Retry the run with the earlier code, and give "
             "the new workflow another name",
             metadata={"loop": name},
         )
+    for each in steps[:CANDIDATES]:
+        was_in_handler = any(failed < each.seq < retried for failed, retried in replay.notes.retried_failures)
+        if not (was_in_handler or replay.notes.get(PASSED, each.id)):
+            replay.notes.add(PASSED, each.id, {"step": each.name})
 
 
-async def watch_passed_step(scope: Scope, loop_id: JSON, *, is_new: bool) -> None:
-    """Count the stored step at whose place a loop began as an effect, so that the run warns if it ends without it."""
-    replay, stored, key = scope.run.replay, scope.run.replay.stored, digest_of(["passed", loop_id])
-    if is_new and not (replay.divergence.first_new or replay.notes.get(BEGUN, key)):
-        step = await _next_step(scope, [*stored.undefined_labels(), *filter(stored.has_label, [*STEP_LABELS])])
-        # Before a retry, a completed step may only have reported the failure.
-        if step and step.step and not (replay.divergence.was_retried and step.step.is_completed):
-            replay.notes.add(BEGUN, key, {"step": step.name})
-    if (note := replay.notes.get(BEGUN, key)) and (step := stored.get(note.value["step"])):
-        await _next_step(scope, [step.label])  # This reads its origin.
-        step.origin = replace(step.origin, effect=step.origin.effect or STEP)
-
-
-async def _next_step(scope: Scope, labels: list[str]) -> StoredCall | None:
-    """Return the first stored step with one of these labels that the replay has yet to reach."""
-    stored, labels = scope.run.replay.stored, [each for each in labels if _is_of_program(scope, each)]
+async def _unasked_steps(scope: Scope) -> list[StoredCall]:
+    """Return the program's stored steps that a scope and those around it have yet to ask for, the oldest first."""
+    stored, around = scope.run.replay.stored, {each.id for each in scope.chain}
+    labels = [*stored.undefined_labels(), *filter(stored.has_label, [*STEP_LABELS])]
+    labels = [each for each in labels if _is_of_program(scope, each)]
     with outside_runs(), scope.order.looking():
-        ahead = {each for label in labels for each in await stored.unasked(scope, label) if each.seq > stored.asked_seq}
-        ahead -= await stored.inside_asked_steps(ahead, scope)
-    return min((each for each in ahead if not each.origin.in_handler), key=lambda each: each.seq, default=None)
+        steps = {each for label in labels for each in await stored.unasked(scope, label)}
+        steps.update(each for each in stored.unasked_lasting(scope) if scope.run.workflow and not each.may_be_foreign)
+        steps -= await stored.inside_asked_steps(steps, scope)
+    steps = {each for each in steps if around.issuperset(each.origin.outer_ids) and each.id not in scope.chain[0].asked}
+    return sorted((each for each in steps if not each.origin.in_handler), key=lambda each: each.seq)
 
 
 def _is_of_program(scope: Scope, label: str) -> bool:
     is_of_agent = label.startswith("agent.") and hasattr(scope.run.given_agent, label.removeprefix("agent."))
-    is_of_adapter = "/" in label or label in ("graph.begin", "graph.run", "graph.interrupt")
-    return not (is_of_agent or is_of_adapter or label in ("", ASK) or label.startswith(("run.", NOTE)))
+    is_of_adapter = label.startswith(_OF_ADAPTERS) or label in ("graph.begin", "graph.run", "graph.interrupt")
+    return not (is_of_agent or is_of_adapter or label in ("", ASK) or label.startswith(("run.", CHILD, NOTE)))

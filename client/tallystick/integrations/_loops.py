@@ -31,11 +31,11 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.limit import Limit
 from tallystick.errors import Invalid
-from tallystick.integrations._loop_changes import ToolCalls, call_checked, check_replaces_no_step, watch_passed_step
+from tallystick.integrations._loop_changes import APPROVAL, ToolCalls, call_checked, check_replaced_steps
 from tallystick.integrations._loop_ends import LoopEnd
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.http_errors import is_rejection
-from tallystick.runs.identity import APPROVAL, call_digest, call_name
+from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
@@ -54,6 +54,7 @@ from the model's name and those two counts."""
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 HOOK_WARNING: Final = "hooks get the result of the tool {!r} as stored JSON or text, not as its object. Return JSON"
 REFUSED: Final = "This tool call was refused, and has not been made."
+NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
 
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
 _OUTLINED_VALUES: Final = 2000
@@ -151,19 +152,19 @@ class Loop:
         *,
         may_suspend: bool = False,
         is_tool: bool = False,
+        only_asks: bool = False,
     ) -> Any:
         """Return the result of `body`, as a step. Calls with the same label and place are counted.
 
         Args:
             may_suspend: a wait in `body` suspends the run, and `body` then runs again from its top.
             is_tool: `body` calls a tool, which may have effects and may suspend the run.
+            only_asks: `body` asks a question for the framework, and does nothing else.
         """
         outer = _scope()
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
-        if not (self._labels or outer.inside):
-            if (is_new := not self.has_begun(label, place)) and not cast("list[JSON]", self.id)[1]:
-                await check_replaces_no_step(outer, self.name)
-            await watch_passed_step(outer, self.id, is_new=is_new)
+        if not (self._labels or self.has_begun(label, place)):
+            await check_replaced_steps(outer, self.name, has_key=bool(cast("list[JSON]", self.id)[1]))
         self._labels.add(label)
         if is_tool or label.startswith(APPROVAL):
             self.tool_calls.reach(place)
@@ -172,11 +173,13 @@ class Loop:
 
         async def attempt() -> Any:
             _scope().may_suspend = (may_suspend or is_tool) and outer.may_suspend
-            if may_suspend or is_tool:
+            if only_asks:  # The loop sees to this answer, and not a tool around it.
+                _scope().on_call = lambda _action: None
+            elif may_suspend or is_tool:
                 _scope().blocking_agent = partial(_blocking_agent, BorrowedPortal(), outer.run.cancels.new_task())
             return await (call_checked(_scope(), label, body) if is_tool and outer.run.workflow else body())
 
-        step = replace(_STEP, label=label, name=label, retry=retry, is_tool=is_tool)
+        step = replace(_STEP, label=label, name=label, retry=retry, is_tool=is_tool, only_asks=only_asks)
         async with end.calling(label, call_digest(label, outer.inside, {"loop": self.id, "place": place})) as name:
             if label == f"model/{self.name}":
                 self._replies.append(name)
@@ -193,15 +196,15 @@ class Loop:
         if self.end and any(result for _, result in calls.values()):
             await self.end.reject(error, [name for name in tools if has_failed(calls[name][1])] if tools else [*calls])
 
-    def warn_if_cancelled_after_tools(self) -> None:
-        """A cancelled turn leaves nothing in its conversation, so the next one doesn't know what it has paid."""
-        if self.scope and (execution := execution_of(self.scope)) and execution.cancellation.is_delivered:
+    def warn_if_cancelled_after_tools(self, remedy: str) -> None:
+        """Call this for a turn that no conversation gets, since the next one doesn't know what it has paid."""
+        if self.scope and is_cancelled(self.scope):
             replay, key = self.scope.run.replay, digest_of([self.scope.id, self.id])
             tools = sorted(each.removeprefix("tool/") for each in self._labels if each.startswith("tool/"))
             if tools:
                 warning = (
                     f"agent {self.name!r} was cancelled after calling {', '.join(tools)}. No conversation has that "
-                    "turn, so the model may call it again later. If it has an effect, use a step with once_per"
+                    f"turn, so the model may call it again later. {remedy}, or give its effect a step with once_per"
                 )
                 warn_once(warning)
                 replay.notes.add_warning(key, warning)
@@ -243,7 +246,7 @@ class Loop:
             return True  # A deploy has added the approval since that call, which no answer could undo.
         if not made and self.tool_calls.was_refused(f"approval/{tool}", place):
             return False
-        return await self.call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True) is True
+        return await self.call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True) is True
 
 
 class _Series:
@@ -322,8 +325,6 @@ def open_loop(
         yield loop
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)
-        if isinstance(error, asyncio.CancelledError):
-            loop.warn_if_cancelled_after_tools()
         raise
     else:
         own_end.close(None)
@@ -378,6 +379,12 @@ def outline(context: object) -> list[str]:
         else:
             found.append(str(data) if isinstance(data, _SCALARS) else type(data).__name__)
     return found
+
+
+def is_cancelled(scope: Scope | None) -> bool:
+    """Return whether a `CancelledError` stands for the run's cancel, and not for a suspension or a worker's end."""
+    execution = execution_of(scope) if scope else None
+    return execution is not None and execution.cancellation.is_delivered and not execution.suspension.over.done()
 
 
 def unsupported(name: str, what: str, remedy: str) -> Invalid:

@@ -1,67 +1,113 @@
-"""Notice that a tool or task runs again without the `agent.ask` at which it has waited, as after a deploy."""
+"""Notice that a tool or task runs again without the question or interrupt at which it has waited, as after a deploy."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import suppress
-from typing import cast
+from typing import TypeAlias, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.question_names import id_in_workflow
 from tallystick.errors import Invalid, NotFound
 from tallystick.runs.identity import ASK, ONCE
-from tallystick.runs.notes import BEGUN, Note
+from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.workflows.execution import Execution
+
+_Counts: TypeAlias = dict[str, dict[str, int]]
+"""The calls that came before a question, by the place that made them and by their label."""
 
 
 class MissedAnswers:
     """The answers other than yes that the tools and tasks in one attempt at a step have yet to get.
 
-    Code may skip an answer that it has got before, since it may have saved that answer.
+    Until it has got such an answer, code may have only the effects that came before the question. Before an interrupt,
+    every call counts as an effect. Code may skip an answer that it has got before, since it may have saved that answer.
     """
 
     def __init__(self, step: Scope) -> None:
         self._step, self._run, self._notes = step, step.run, step.run.replay.notes
-        self._due = defaultdict[str, dict[str, Note]](dict)
-        self._calls = defaultdict[Scope, dict[str, set[str]]](dict)
+        self._due = defaultdict[str, dict[str, _Counts]](dict)
+        """The questions by the id of their tool's or task's scope, and the interrupts by the name of their task."""
+        self._calls = defaultdict[str, dict[str, set[str]]](dict)
 
     async def load(self) -> None:
         """Read the answers to the questions that earlier executions have left open."""
         run, people = self._run, cast("Execution", self._run.execution).store.questions
         stored = run.replay.stored.get(self._step.inside)
         for note in self._notes.of_kind(BEGUN) if stored and stored.step else ():
-            if note.value.get("asked_in") == self._step.id and note.seq:
-                with outside_runs(), suppress(TimeoutError):  # Nobody has answered.
-                    if (found := await run.replay.log.find(name := note.value["call"])) and found.is_completed:
+            if (asked := note.value).get("asked_in") != self._step.id or not note.seq:
+                continue
+            is_missed = self._notes.get(BEGUN, key := digest_of(["missed", asked["call"]]))
+            steps = map(run.replay.stored.get, asked["steps"])
+            if not is_missed and any(each and each.step and each.step.ended_seq for each in steps):
+                continue  # That step has stopped waiting, as after a timeout.
+            with outside_runs(), suppress(TimeoutError):  # Nobody has answered.
+                if (found := await run.replay.log.find(asked["call"])) and found.is_completed:
+                    continue
+                with suppress(NotFound):  # The question was withdrawn.
+                    if await people.wait(run.agent[1], asked["id"], 0) is True:
                         continue
-                    with suppress(NotFound):  # The question was withdrawn, or the code has chosen its id.
-                        if await people.wait(run.agent[1], id_in_workflow(run.effect_seed, name), 0) is True:
-                            continue
-                    self._due[note.value["scope"]][name] = note
+                self._due[asked["owner"]][asked["call"]] = asked["before"]
+                if asked["steps"] and not is_missed:  # The answer stays due if its step now ends without it.
+                    self._notes.add(BEGUN, key, {})
 
-    def check_call(self, scope: Scope, caller: str, label: str, name: str, *, uses_key: bool) -> Invalid | None:
-        """Take a call in a scope. Return an error if it is a new effect that didn't come before a due answer."""
-        due, calls = self._due[scope.id], self._calls[scope]
-        calls.setdefault(label, set()).add(name)
-        if label == ASK and not due.pop(name, None) and not self._notes.get(BEGUN, key := digest_of([ASK, name])):
-            replaced = [due.pop(next(iter(due)))] if due else []  # It may only have another text.
-            before = {each: len(names) for each, names in calls.copy().items()}
-            value = {"asked_in": self._step.id, "scope": scope.id, "call": name, "before": before}
-            self._notes.replace(BEGUN, key, value, replaced)
-        is_effect = uses_key or name.startswith(ONCE) or label.startswith("tool/")
+    def expect_interrupt(self, task: str, before: dict[str, int]) -> None:
+        """Take a task that has yet to raise an answered interrupt again, with its `counts` at that interrupt."""
+        self._due[task] = {"": {task: before}}
+
+    def counts(self, place: str) -> dict[str, int]:
+        """Return how many calls of each label a task or scope has made."""
+        return {label: len(names) for label, names in self._calls[place].copy().items()}
+
+    def check_call(self, owner: Scope, caller: str, action: Action, task: str = "") -> Invalid | None:
+        """Take a call in a tool or task, or in one of its steps. Return an error if it passes over a due answer."""
+        scope, label, name = action.scope, action.label, action.name
+        if label == ASK:
+            self._note_question(owner, action)
+        is_effect = action.uses_key or name.startswith(ONCE) or label.startswith("tool/")
         is_new = name == scope.inside or not self._run.replay.stored.get(name)
-        if is_effect and is_new and any(len(calls[label]) > n.value["before"].get(label, 0) for n in [*due.values()]):
-            return Invalid(
-                f"{caller} no longer asks the question at which it has waited, so it could ignore a no. "
-                "Deploy the earlier code and retry the run, or send the message again in a new run",
-                metadata={"loop": ""},
-            )
-        return None
+        skips_question = self._goes_past(owner.id, scope.id, action) and is_effect and is_new
+        skips_interrupt = task and scope is owner and self._goes_past(task, task, action)
+        return lost_answer_error(caller) if skips_question or skips_interrupt else None
 
     def check_end(self, scope: Scope, caller: str) -> None:
         """Warn if a tool or task has returned without a due answer. It may have had an effect without a key."""
         if self._due.pop(scope.id, None):
             warn_once(text := f"{caller} has ended without the answer that it waited for. Check if it has ignored a no")
             self._notes.add_warning(digest_of([ASK, scope.id]), text)
+
+    def lacks_interrupt(self, task: str) -> bool:
+        """Return whether a task has yet to raise an answered interrupt again."""
+        return bool(self._due.get(task))
+
+    def _goes_past(self, owner: str, place: str, action: Action) -> bool:
+        (names := self._calls[place].setdefault(action.label, set())).add(action.name)
+        due = self._due[owner].copy().values()
+        return any(len(names) > before[place].get(action.label, 0) for before in due if place in before)
+
+    def _note_question(self, owner: Scope, action: Action) -> None:
+        due, notes, steps = self._due[owner.id], self._notes, action.scope.chain[len(owner.chain) :]
+        if due.pop(action.name, None):
+            notes.withdraw(filter(None, [notes.get(BEGUN, digest_of(["missed", action.name]))]))
+        elif not notes.get(BEGUN, key := digest_of([ASK, action.name])):
+            due.pop(replaced := next(iter(due), ""), None)  # It may only have another text.
+            value = {
+                "asked_in": self._step.id,
+                "owner": owner.id,
+                "steps": [each.inside for each in steps],
+                "call": action.name,
+                "id": action.own_id or id_in_workflow(self._run.effect_seed, action.name),
+                "before": {each.id: self.counts(each.id) for each in (owner, *steps)},
+            }
+            notes.replace(BEGUN, key, value, filter(None, [notes.get(BEGUN, digest_of([ASK, replaced]))]))
+
+
+def lost_answer_error(caller: str) -> Invalid:
+    """Return the error for a tool or task that would continue without an answer that wasn't a plain yes."""
+    return Invalid(
+        f"{caller} no longer reaches the question or interrupt at which it has waited, so it could ignore a no. "
+        "Deploy the earlier code and retry the run, or send the message again in a new run",
+        metadata={"loop": ""},
+    )

@@ -69,7 +69,8 @@ class Asking:
             return await self._replay.keep(call, await self._wait(call, question, left_s))
 
         digest = digest_of([caller.scope.inside, value, schema, *([] if own_id is None else [own_id])])
-        return await self._replay.call(Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0), make)
+        call = Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0, own_id=own_id)
+        return await self._replay.call(call, make)
 
     async def has_happened(self, call: Call, unknown: Conflict) -> JSON:
         """Ask whether the effect of a step has happened, once for each attempt whose outcome is unknown."""

@@ -19,7 +19,7 @@ from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import ASK, NAMED_STEP, OTHERS_STEP, STEP, call_digest, call_parts, once_name, once_values
 from tallystick.runs.log import RunLog
 from tallystick.runs.mix_ups import MixUps
-from tallystick.runs.notes import DIVERGED, KEPT, Notes
+from tallystick.runs.notes import DIVERGED, KEPT, PASSED, Notes
 from tallystick.runs.scope import Caller, Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
@@ -75,6 +75,11 @@ class Candidates:
             own = [each for each in stored.unasked_lasting(scope) if not each.may_be_foreign]
             found += await self._outside_asked_steps(own, scope)
         return list(filter(self._is_open, found))
+
+    async def passed_by_loops(self, scope: Scope) -> list[StoredCall]:
+        """Return the steps that were unasked when a framework's loop began, and have stayed so."""
+        steps = filter(None, [self._stored.get(note.value["step"]) for note in self._notes.of_kind(PASSED)])
+        return [each for each in steps if each.id not in scope.asked and self._is_open(each)]
 
     async def _outside_asked_steps(self, calls: list[StoredCall], scope: Scope) -> list[StoredCall]:
         inner = await self._stored.inside_asked_steps(calls, scope)

@@ -21,7 +21,7 @@ from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, call_name, call_parts, stored_label
 from tallystick.runs.log import RunLog, returning
 from tallystick.runs.mix_ups import MixUps
-from tallystick.runs.notes import DIVERGED, KEPT, Note, Notes
+from tallystick.runs.notes import DIVERGED, KEPT, PASSED, Note, Notes
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 from tallystick.runs.threads import POOL_TASK
@@ -121,8 +121,9 @@ class Divergence:
                 call.caller.scope.record_call(name)
         self.asked_s = asyncio.get_running_loop().time()
         self._stored.was_asked(stored)
-        if (note := self._notes.get(DIVERGED, stored.id)) is not None:
-            self._notes.withdraw([note])
+        for kind in (DIVERGED, PASSED):
+            if (note := self._notes.get(kind, stored.id)) is not None:
+                self._notes.withdraw([note])
 
     @cached_property
     def _kept_inside(self) -> dict[str, list[str]]:
@@ -185,7 +186,7 @@ class Divergence:
         """Warn if the run's function has returned without asking for a stored effect, whatever change has caused it."""
         effects = [
             each for each in await self.candidates.unasked(scope) if each.origin.effect and not each.origin.in_handler
-        ]
+        ] + await self.candidates.passed_by_loops(scope)
         if left := [each for each in effects if await self.candidates.may_have_happened(each)]:
             warning = (
                 f"a run of agent {self._agent} has ended without asking for its stored call of "

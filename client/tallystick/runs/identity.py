@@ -48,7 +48,6 @@ ONCE_PER: Final[dict[str, tuple[str, ...]]] = {}
 NAMED_STEP: Final = "agent.step"
 OTHERS_STEP: Final = NOTE + NAMED_STEP
 LIMIT: Final = "agent.limit"
-APPROVAL: Final = "approval/"
 IN_LOOP: Final = ("loop", "place")
 """The parameters that identify a call in the loop of a framework's agent."""
 

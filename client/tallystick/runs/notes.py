@@ -24,6 +24,7 @@ CLAIM: Final = "claim"
 EXISTED: Final = "existed"
 CANCELLED: Final = "cancelled"
 DIVERGED: Final = "diverged"
+PASSED: Final = "passed"
 KEPT: Final = "kept"
 KEYED: Final = "keyed"
 HELD: Final = "held"
@@ -50,6 +51,7 @@ _KINDS: Final = {
         UNSEEN,
         UPCAST,
         DIVERGED,
+        PASSED,
         KEPT,
         KEYED,
         HELD,

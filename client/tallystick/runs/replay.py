@@ -83,6 +83,7 @@ class Call:
         digest: the same for equal calls.
         name: that of its stored step. The caller sets it only for a step that outlives the run.
         is_poll: it only looks whether a question has an answer.
+        own_id: the id that the code has chosen for its question.
         module, twins: the module of its function, and others that have a function of the same stored name.
         step: the function and the arguments of a step without `once_per`.
         values, digest_now: the objects in another call, and its digest for their JSON as that is now.
@@ -111,6 +112,7 @@ class Call:
     name: str = ""
     is_question: bool = False
     is_poll: bool = False
+    own_id: str | None = None
     module: str = ""
     twins: frozenset[str] = frozenset()
     step: StepCall | None = None
@@ -312,9 +314,8 @@ class Replay:
             elif call.given or self.divergence.kept:
                 await self.divergence.check_result_is_own(call)
             if scope.inside:
-                if scope.on_call:
-                    takes_key = call.step is not None and call.step.step.takes_key
-                    scope.on_call(call.label, call.name, takes_key or self.reads_key(call.label))
+                uses_key = (call.step is not None and call.step.step.takes_key) or self.reads_key(call.label)
+                scope.report(call.label, call.name, uses_key=uses_key, own_id=call.own_id)
                 if call.name.startswith(self.run_name):
                     self.stored.add_inner(call.name, Origin.of(call.cause))
             if not call.has_outcome:
@@ -588,9 +589,8 @@ class Replay:
 
     def _key_was_read(self, call: Call) -> None:
         """The note is written beside the running step, since that may never end."""
-        run, uses_key = call.caller.scope.run, True
-        if on_call := call.caller.scope.on_call:
-            on_call(call.label, call.name, uses_key)
+        run = call.caller.scope.run
+        call.caller.scope.report(call.label, call.name, uses_key=True)
 
         async def store() -> None:
             with outside_runs(), suppress(TallystickError):  # The end of the step tries again.

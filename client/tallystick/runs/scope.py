@@ -52,6 +52,16 @@ class _DoneAnswer(NamedTuple):
     is_done: bool
 
 
+class Action(NamedTuple):
+    """A call in a scope, or the reading of that scope's key. `own_id` is as in `Call`."""
+
+    scope: Scope
+    label: str
+    name: str
+    uses_key: bool = False
+    own_id: str | None = None
+
+
 class Scope:
     """The code of a run itself, or of one attempt at a step.
 
@@ -72,13 +82,13 @@ class Scope:
         may_suspend: a wait in it can suspend the run. That holds for the run itself and for the tools of frameworks.
         open_calls: the number of calls in progress in a step or a tool.
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
-        on_call: gets the label and name of each call in it, and whether that uses a key. It may raise a refusal.
+        on_call: gets each call in it and in its steps, unless those have their own. It may raise a refusal.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
         clock: counts the time of an attempt that has a `timeout_s`.
         parents_place: in the scope of an inline child's call, it is shared by the runs that use limits there.
     """
 
-    on_call: Callable[[str, str, bool], None] | None = None
+    on_call: Callable[[Action], None] | None = None
     clock: StepClock | None = None
     parents_place: ParentsPlace | None = None
     blocking_agent: Callable[[], object] | None = None
@@ -116,6 +126,11 @@ class Scope:
         call_id = digest_of(name)
         for scope in self.chain:
             scope.asked.add(call_id)
+
+    def report(self, label: str, name: str, *, uses_key: bool, own_id: str | None = None) -> None:
+        """Pass a call to the nearest `on_call`."""
+        if on_call := next((each.on_call for each in reversed(self.chain) if each.on_call), None):
+            on_call(Action(self, label, name, uses_key, own_id))
 
     def entered(self) -> AbstractContextManager[None]:
         """Make this the scope of the code in the block."""

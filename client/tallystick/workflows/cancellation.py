@@ -20,7 +20,7 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.failures import cancels_of_task
-from tallystick.runs.identity import APPROVAL, CHILD
+from tallystick.runs.identity import CHILD
 from tallystick.runs.notes import CANCELLED, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
@@ -173,8 +173,8 @@ class Cancellation:
         replay = self._scope.run.replay
         if call.has_outcome or call.attempts or self._note(_ENDED, call.key) or self._note(_LEFT, call.key):
             return False
-        if call.label.startswith(APPROVAL) or call.label == "graph.interrupt":
-            return False  # These steps of the adapters only ask a question.
+        if call.step and call.step.step.only_asks:
+            return False
         if call.label.startswith(CHILD):
             return self._is_replaying  # The run doesn't store that a child begins.
         stored = replay.stored.get(call.name) if call.step or call.once_per is not None else None

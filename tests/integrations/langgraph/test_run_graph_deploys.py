@@ -106,7 +106,7 @@ def test_a_no_stops_a_tool_or_task_that_has_lost_its_own_question(graph):
             run = await client.agent("ann").start(job)
             await answer_next(client, run, lambda _: bool(deploy(graph(pay))))
             for then in (pay, confirm):
-                with pytest.raises(tallystick.Invalid, match="no longer asks"):
+                with pytest.raises(tallystick.Invalid, match="no longer reaches"):
                     await run.result(timeout_s=60)
                 deploy(graph(then))
                 await run.retry()

@@ -9,7 +9,6 @@ from pydantic import BaseModel, Field
 from pydantic_ai import (
     Agent,
     ApprovalRequired,
-    Conversation,
     ModelResponse,
     ModelRetry,
     RunContext,
@@ -79,15 +78,14 @@ async def answer(agent, text="buy"):
 @tallystick.workflow(strict=True)
 async def turn(agent, text):
     store = TallystickConversationStore(agent.client)
-    result = await bot().run(
-        text, conversation=await store.load(agent.name) or Conversation(conversation_id=agent.name)
-    )
-    try:
-        await store.save(result)
-    except ConversationConflict:
-        newer = await store.load(agent.name)
-        newer.messages.extend(result.new_messages())
-        await store.save(newer)
+    async with store.turn(agent.name) as conversation:
+        result = await bot().run(text, conversation=conversation)
+        try:
+            await store.save(result)
+        except ConversationConflict:
+            newer = await store.load(agent.name)
+            newer.messages.extend(result.new_messages())
+            await store.save(newer)
     return result.output
 
 
@@ -145,6 +143,22 @@ def test_a_streamed_run_suspends_and_its_handler_gets_each_event_once():
     assert PROGRAM["output"] == ["done: ", "buy"]
     assert len(results) == 3
     assert set(world.begun.values()) == {1}
+
+
+def test_a_stream_with_an_output_tool_is_refused_early_unless_it_is_in_a_step():
+    async def count_in_stream():
+        async with Agent("test", name="clerk", capabilities=[TallystickDurability()]).run_stream(
+            "go", output_type=int
+        ) as run:
+            return await run.get_output()
+
+    async def body(_):
+        with pytest.raises(tallystick.Invalid, match="run_stream and an output tool"):
+            await count_in_stream()
+        return await tallystick.step(count_in_stream)()
+
+    assert execute(body) == 0
+    assert sum("model/" in each.name for each in PROGRAM["steps"]) == 1
 
 
 def test_several_turns_of_one_run_are_saved_once_each():

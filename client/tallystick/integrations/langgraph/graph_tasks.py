@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -31,7 +31,7 @@ from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops import LoopOptions, outline
-from tallystick.integrations._missed_answers import MissedAnswers
+from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
 from tallystick.integrations._moved_keys import check_first_key
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
@@ -41,7 +41,7 @@ from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
-from tallystick.runs.scope import Caller, Scope, outside_runs
+from tallystick.runs.scope import Action, Caller, Scope, outside_runs
 from tallystick.runs.step_clock import StepClock
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.workflows.emit import emit
@@ -125,8 +125,7 @@ class GraphTasks(BaseCallbackHandler):
         interrupted_steps: the ids of the interrupts that were raised inside a step.
         finished_with_tools: the ids of the finished tasks that have called a tool.
         interrupted: by the id of each interrupt, the innermost part that it has ended.
-        calls: by task and label, the names of the steps, tools and tasks that it has begun, and of its keys.
-        must_ask: for each task that has yet to raise an answered interrupt again, how many `calls` came before that.
+        answers: those that its tasks and tools must not skip.
         held_starts: what tasks have to await before they start.
         mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
     """
@@ -140,13 +139,11 @@ class GraphTasks(BaseCallbackHandler):
         self.mixes_answers = self.has_called_model = False
         self._new_failures: set[str] = set()
         self.held_starts: Final[dict[UUID, Callable[[], Awaitable[None]]]] = {}
-        self._answers = MissedAnswers(scope)
+        self.answers: Final = MissedAnswers(scope)
         self._order = StartOrder(scope.run.replay.notes)
         self._arguments: dict[str, list[Start]] = {}
         """By the `ns` of a task, the arguments of its `@task` calls."""
         self.interrupted: Final[dict[str, Part]] = {}
-        self.calls: Final[defaultdict[str, dict[str, set[str]]]] = defaultdict(dict)
-        self.must_ask: dict[str, dict[str, int]] = {}
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
         self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
         self._parts: dict[object, Part] = {}
@@ -165,7 +162,7 @@ class GraphTasks(BaseCallbackHandler):
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Let the block invoke the graph. A call that is late ends it with `TimeoutError` or `LateModelError`."""
-        await self._answers.load()
+        await self.answers.load()
         _RUNNING.set(self)
         _FAILING.set(self._failing if self._timed_out or self._options.model.limit else None)
         try:
@@ -239,21 +236,18 @@ class GraphTasks(BaseCallbackHandler):
         if self._order.has_changed(start):
             warn_once(f"{task.label} gives a subgraph or @task another input than before, but may get the old result")
 
-    def _check_call(self, part: Part, label: str, name: str, uses_key: bool) -> None:
+    def _check_call(self, part: Part, action: Action) -> None:
         """Stop a part before it acts without an answer, or repeats an effect with another key."""
-        task, names = self._parts.get(part.ns, part), self.calls[part.task].setdefault(label, set())
-        names.add(name)
-        if part.task in self.must_ask and len(names) > self.must_ask[part.task].get(label, 0):
-            task.refusal = lost_answer_error(task.label)
-        task.refusal = task.refusal or self._answers.check_call(part.scope, part.label, label, name, uses_key=uses_key)
-        if uses_key and not (part.has_used_key or task.refusal):
+        task = self._parts.get(part.ns, part)
+        task.refusal = task.refusal or self.answers.check_call(part.scope, part.label, action, part.task)
+        if action.uses_key and action.scope is part.scope and not (part.has_used_key or task.refusal):
             part.has_used_key = True
-            task.refusal = check_first_key(part.scope, part.label, is_own=name == part.scope.inside)
+            task.refusal = check_first_key(part.scope, part.label, is_own=action.name == part.scope.inside)
         if task.refusal:
             raise task.refusal
 
     def _check_end(self, run_id: UUID) -> None:
-        if (part := self._open.get(run_id)) and (part.refusal or part.task in self.must_ask):
+        if (part := self._open.get(run_id)) and (part.refusal or self.answers.lacks_interrupt(part.task)):
             raise part.refusal or lost_answer_error(part.label)  # Its code may have caught the refusal.
 
     def _note_starts(self, *starts: Start) -> bool:
@@ -468,9 +462,9 @@ class GraphTasks(BaseCallbackHandler):
         if self._execution.suspension.over.done():  # LangGraph would pass a suspension to a node's error handler.
             raise Suspended
         if part.label != "model":
-            self._check_call(parent, part.label, part.scope.inside, uses_key=False)
+            self._check_call(parent, Action(parent.scope, part.label, part.scope.inside))
         part.scope.on_call = partial(self._check_call, part)
-        part.scope.on_key_read = partial(self._check_call, part, "effect_key", part.scope.inside, uses_key=True)
+        part.scope.on_key_read = partial(part.scope.report, "effect_key", part.scope.inside, uses_key=True)
         self._parts[run_id] = self._open[run_id] = part
         part.parent, part.is_silent = parent, parent.is_silent
         part.runner = asyncio.current_task() if running_loop() is self._run.loop else None
@@ -498,7 +492,7 @@ class GraphTasks(BaseCallbackHandler):
         def end() -> None:
             suspension.count_call(part.outer, -1)
             if isinstance(error, ParentCommand | None):
-                self._answers.check_end(scope, part.label)
+                self.answers.check_end(scope, part.label)
             if self._permits:
                 self._permits.end(run_id)
             if part in self._late and not isinstance(error, asyncio.CancelledError) and self._limit.when() is None:
@@ -598,14 +592,6 @@ class _FailingStarts(BaseCallbackHandler):
             raise error
 
     on_chat_model_start = on_llm_start
-
-
-def lost_answer_error(label: str) -> Invalid:
-    """Return the error for a task that would continue without an answer that wasn't a plain yes."""
-    return Invalid(
-        f"{label} no longer reaches its interrupt as before, so it could ignore an answer that wasn't yes. "
-        "Deploy the earlier code and retry the run, or send the message again in a new run"
-    )
 
 
 def check_task_call(*args: object, **kwargs: object) -> str:

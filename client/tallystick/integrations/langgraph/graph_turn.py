@@ -30,7 +30,17 @@ from tallystick._model.thread_names import owner_mark
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
-from tallystick.integrations._loops import ONE_ATTEMPT, Loop, LoopOptions, Price, StepOptions, open_loop, outline
+from tallystick.integrations._loops import (
+    NO_RESULT,
+    ONE_ATTEMPT,
+    Loop,
+    LoopOptions,
+    Price,
+    StepOptions,
+    open_loop,
+    outline,
+)
+from tallystick.integrations._missed_answers import lost_answer_error
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
@@ -42,7 +52,6 @@ from tallystick.integrations.langgraph.graph_tasks import (
     Settling,
     check_subgraph,
     check_task_call,
-    lost_answer_error,
 )
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
@@ -63,7 +72,6 @@ _TIMES_ASKED: Final = 3
 _DUE: Final = "branch:to:"
 _RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
 """The counts for `run_limit` in LangChain's middleware. LangGraph would forget them at each retry or question."""
-_NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
 
 
 async def run_graph(
@@ -207,7 +215,8 @@ class _Turn:
                     "once that step is skipped. Call interrupt outside steps, or use agent.ask"
                 )
             in_steps.update(each["task"] for each in asked if each["is_in_step"])
-            calls = [call("graph.interrupt", [number, at], partial(self._ask, each)) for at, each in enumerate(asked)]
+            ask = partial(call, "graph.interrupt", only_asks=True)
+            calls = [ask([number, at], partial(self._ask, each)) for at, each in enumerate(asked)]
             for each, answer in zip(asked, await asyncio.gather(*calls), strict=True):
                 # The answers after a changed question no longer count.
                 answers.setdefault(each["task"], [])[each["count"] :] = [(each, answer)]
@@ -263,7 +272,8 @@ class _Turn:
             value = resume if await self._has_begun() else await self._with_tool_results(given)
             tasks = GraphTasks(scope, self._name, self._options, timed_out)
             needed = {each["task"]: each for each, answer in reversed(unused.values()) if self._is_needed(each, answer)}
-            tasks.must_ask = {task: each["calls_before"] for task, each in needed.items()}
+            for task, each in needed.items():
+                tasks.answers.expect_interrupt(task, each["calls_before"])
             try:
                 asked = await self._invoke(value, tasks)
             except Exception as error:
@@ -336,7 +346,7 @@ class _Turn:
                     value=question.value,
                     schema=interrupts.schema_with_yes_and_no(question),
                     tools=interrupts.tools_in(raised.value),
-                    calls_before={label: len(names) for label, names in tasks.calls[task].items()},
+                    calls_before=tasks.answers.counts(task),
                 )
             )
         return asked
@@ -479,7 +489,7 @@ def _missing_results(messages: list[Any], pending: list[Any]) -> list[ToolMessag
     calls = Counter(call["id"] for call in reply.tool_calls) if isinstance(reply, AIMessage) else Counter()
     results = [each for each in pending if isinstance(each, ToolMessage) and each.tool_call_id in calls]
     calls.subtract(each.tool_call_id for each in answered + results)
-    return results + [ToolMessage(_NO_RESULT, tool_call_id=id_, status="error") for id_ in calls.elements()]
+    return results + [ToolMessage(NO_RESULT, tool_call_id=id_, status="error") for id_ in calls.elements()]
 
 
 def _breakpoint_error() -> Invalid:

@@ -31,6 +31,7 @@ from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._loops import (
     HOOK_WARNING,
+    NO_RESULT,
     REFUSED,
     Loop,
     LoopOptions,
@@ -46,6 +47,7 @@ T = TypeVar("T")
 
 _ORIGINAL: Final = "tallystick_original"
 _DECLINED: Final = "A person has declined this tool call."
+_UNCHECKED: Final = "This call has finished, but the turn ended before its result was released."
 _LOCAL_TOOLS: Final = (agents.ComputerTool, agents.CustomTool, agents.ApplyPatchTool)
 _CONTENT: Final = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
 _REPLY_FIELDS: Final = ("request_id", "raw_usage", "end_turn", "checkpoint_reason")
@@ -63,6 +65,8 @@ class DurableCopies:
         self.has_started = False
         self.has_guardrails = self.has_hooks = False
         self.usage: object = None
+        self.tool_items: list[dict[str, Any]] = []
+        """The tool calls that have begun, each followed by its result so far."""
         self._held_text: list[str] = []
         self._verdicts: dict[str, list[dict[str, Any]]] = {}
         self._agents: dict[int, Agent[Any]] = {}
@@ -234,7 +238,13 @@ class DurableCopies:
         place = self._places[context.tool_call_id]
         if self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
             return REFUSED
+        call: Any = context.tool_call
+        result = dict(agents.ItemHelpers.tool_call_output_item(call, NO_RESULT))
+        # With its id, OpenAI would demand the reasoning that came before the call.
+        self.tool_items += [call.model_dump(exclude={"id"}, exclude_none=True), result]
         stored = await self._in_tool(self.loop.call(f"tool/{tool.name}", place, attempt, retry, is_tool=True))
+        output = _UNCHECKED if tool.tool_output_guardrails else stored.get("output", stored.get("final"))
+        result.update(agents.ItemHelpers.tool_call_output_item(call, output))
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
             context.usage.add(skipped := deserialize_usage(stored["usage"]))

@@ -14,7 +14,15 @@ import agents
 from agents import Agent, RunConfig, Runner, RunResult, RunResultStreaming, RunState, StreamEvent, TResponseInputItem
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 
-from tallystick.integrations._loops import LoopOptions, Price, StepOptions, open_loop, outline, unsupported
+from tallystick.integrations._loops import (
+    LoopOptions,
+    Price,
+    StepOptions,
+    is_cancelled,
+    open_loop,
+    outline,
+    unsupported,
+)
 from tallystick.integrations.openai_agents._copies import DurableCopies
 from tallystick.integrations.openai_agents._turn_session import TurnSession
 from tallystick.workflows.current_run import current_run
@@ -111,6 +119,15 @@ async def _run(
             session = options["session"] = TurnSession(session, copies.loop, options.get("context"))
         try:
             result = await run(copies.agent(agent), prompt, **options)
+            await copies.release_text()
+            if session is not None:
+                await session.store()
+        except asyncio.CancelledError:
+            if session is None:
+                copies.loop.warn_if_cancelled_after_tools("Pass a session")
+            elif copies.tool_items and is_cancelled(copies.loop.scope):
+                await session.store(copies.tool_items)
+            raise
         except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered):
             await copies.loop.withdraw_text(only_last=False)
             raise
@@ -119,9 +136,6 @@ async def _run(
             await copies.loop.withdraw_text(only_last=True)
             await copies.loop.reject(error)
             raise
-        await copies.release_text()
-        if session is not None:
-            await session.store()
         return result
 
 

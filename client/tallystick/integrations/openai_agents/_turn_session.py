@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import inspect
+from collections import Counter
+from collections.abc import Iterable
 from typing import Any, Final
 
 from agents import RunContextWrapper, Session, TResponseInputItem
 from agents.memory import resolve_session_limit
 
+from tallystick._model.digests import digest_of
 from tallystick.integrations._loops import Loop
 from tallystick.integrations.openai_agents._sessions import TallystickSession
 from tallystick.runs.pitfalls import warn_once
@@ -27,6 +30,7 @@ class TurnSession:
         self._session, self._loop = session, loop
         self._items: list[TResponseInputItem] = []
         self._earlier: dict[int | None, list[TResponseInputItem]] = {}
+        self._to_store: tuple[list[TResponseInputItem], int] | None = None
         self._options: dict[str, Any] = {}
         if "wrapper" in inspect.signature(session.get_items).parameters:
             self._options["wrapper"] = context if isinstance(context, RunContextWrapper) else RunContextWrapper(context)
@@ -51,14 +55,23 @@ class TurnSession:
     async def clear_session(self) -> None:
         self._items.clear()
 
-    async def store(self) -> None:
-        """Add the turn's items to the session, unless an earlier execution has."""
-        session, items = self._session, self._items
-        start = 0 if isinstance(session, TallystickSession) else await self._first("end", len(await self._read(_ALL)))
+    async def store(self, tool_items: Iterable[Any] = ()) -> None:
+        """Add the turn's items to the session once, with those of `tool_items` that a cancel has kept from the SDK."""
+        session, scope = self._session, self._loop.scope
+        if self._to_store is None:  # Otherwise a cancel has interrupted this write, which must stay the same.
+            items, known = [*self._items], Counter((each.get("type"), each.get("call_id")) for each in self._items)
+            for each in tool_items:
+                known[each["type"], each["call_id"]] -= 1
+                if known[each["type"], each["call_id"]] < 0:
+                    items.append(each)
+            takes_key = isinstance(session, TallystickSession)
+            self._to_store = items, 0 if takes_key else await self._first("end", len(await self._read(_ALL)))
+        items, start = self._to_store
+        key = digest_of([scope.run.effect_seed, scope.id, self._loop.id]) if scope and scope.run.workflow else ""
 
         async def add() -> None:
             if isinstance(session, TallystickSession) and (run := current_run()):
-                await session.add_items(items, idempotency_key=run.effect_key)
+                await session.add_items(items, idempotency_key=key or run.effect_key)
                 return
             stored = await self._read(_ALL)
             if not any(stored[at : at + len(items)] == items for at in range(start, len(stored))):

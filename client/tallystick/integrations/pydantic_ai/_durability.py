@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache
 from itertools import takewhile
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from weakref import WeakSet
 
 from pydantic import TypeAdapter
@@ -40,6 +40,7 @@ from tallystick._util.shield import shield
 from tallystick.integrations import _loops
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
+from tallystick.integrations.pydantic_ai._turns import MESSAGES_TO_SAVE
 from tallystick.runs.current import CURRENT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final
@@ -54,10 +55,13 @@ _REORDERED: Final[WeakSet[object]] = WeakSet()
 _adapter: Final[Any] = cache(TypeAdapter)
 
 
-class _AgentRun(NamedTuple):
+@dataclass
+class _AgentRun:
     id: str | None
     loop: Loop
     streams: bool
+    has_wrapped_node: bool = False
+    is_run_stream: bool = False
 
 
 _RUNNING: Final[ContextVar[_AgentRun | None]] = ContextVar("tallystick_pydantic_ai_loop", default=None)
@@ -163,6 +167,10 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             try:
                 with _loops.tallying(ctx.usage, counted.incr):
                     result = await super().wrap_run(ctx, handler=handler)
+            except asyncio.CancelledError:
+                if all(each.run_id != ctx.run_id for each in MESSAGES_TO_SAVE.get()()):
+                    loop.warn_if_cancelled_after_tools("Run the agent in `async with store.turn(...)`")
+                raise
             except UnexpectedModelBehavior as error:
                 await loop.withdraw_text(only_last=True)
                 await loop.reject(
@@ -182,10 +190,25 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                 _REORDERED.add(loop.scope)
             return result
 
+    async def wrap_node_run(self, ctx: RunContext[Any], *, node: Any, handler: Any) -> Any:
+        if running := _RUNNING.get():
+            running.has_wrapped_node = True
+        return await super().wrap_node_run(ctx, node=node, handler=handler)
+
+    async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
+        """Pydantic AI documents that only `run_stream` calls this hook before `wrap_node_run`."""
+        if (running := _RUNNING.get()) and not running.has_wrapped_node:
+            running.is_run_stream = True
+        return await super().before_node_run(ctx, node=node)
+
     async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> ModelResponse:
         if (loop := _loop_of(self.name, ctx)).scope:  # Hooks and tools may pass the messages to steps.
             requests = takewhile(lambda each: each.kind == "request", reversed(ctx.messages))
             restore_stamps(loop, ctx.run_step, requests, "timestamp")
+            is_replayed_stream = (running := _RUNNING.get()) and running.is_run_stream and not loop.scope.inside
+            if is_replayed_stream and request_context.model_request_parameters.output_tools:
+                # No hook gets the last message of such a run, so its times would differ in a replay.
+                raise unsupported(self.name, "run_stream and an output tool", "Use run, or call run_stream in a step")
         return await super().wrap_model_request(ctx, request_context=request_context, handler=handler)
 
     async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:

@@ -13,7 +13,7 @@ import dataclasses
 import secrets
 import uuid
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import aclosing, contextmanager
+from contextlib import AbstractAsyncContextManager, aclosing, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, cast
@@ -100,6 +100,19 @@ class TallystickConversationStore(Connected, ConversationStore):
         """
         with _recording():
             return await super().save(conversation, **options)
+
+    def turn(self, conversation_id: str, *, scope: str | None = None) -> AbstractAsyncContextManager[Conversation]:
+        """Load or begin a conversation for one run of an agent. This needs Pydantic AI 2.82.
+
+        If the workflow is cancelled after the model has called a tool, the turn is saved as far as it got, in `scope`.
+
+        Example:
+            async with store.turn("ann") as conversation:
+                await store.save(await bot.run(text, conversation=conversation))
+        """
+        from tallystick.integrations.pydantic_ai._turns import open_turn
+
+        return open_turn(self, conversation_id, scope)
 
     async def read_record(self, conversation_id: str) -> ConversationRecord | None:
         """Return the record of a conversation; None if there is none."""

@@ -1,0 +1,48 @@
+"""Save what a turn has done if its workflow is cancelled, so that the next turn doesn't repeat its tool calls."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from typing import Final
+
+from pydantic_ai import Conversation, capture_run_conversation
+from pydantic_ai.conversation_store import ConversationStore
+from pydantic_ai.messages import ModelMessage, repair_messages
+
+from tallystick.integrations._loops import is_cancelled
+from tallystick.runs.current import CURRENT
+
+MESSAGES_TO_SAVE: Final[ContextVar[Callable[[], list[ModelMessage]]]] = ContextVar("tallystick_turn", default=list)
+"""Returns the messages that the turn around the code would save after a cancel."""
+
+
+@asynccontextmanager
+async def open_turn(store: ConversationStore, conversation_id: str, scope: str | None) -> AsyncIterator[Conversation]:
+    """See `TallystickConversationStore.turn`."""
+
+    async def load() -> Conversation:
+        return await store.load(conversation_id, scope=scope) or Conversation(conversation_id=conversation_id)
+
+    def new_messages() -> list[ModelMessage]:
+        made = captured.conversation
+        return made.messages[made.new_message_index :] if made and made.conversation_id == conversation_id else []
+
+    with capture_run_conversation() as captured:
+        around = MESSAGES_TO_SAVE.get()
+        MESSAGES_TO_SAVE.set(new_messages)
+        try:
+            yield await load()
+        except asyncio.CancelledError:
+            calls = [each for each in new_messages() if each.kind == "response" and each.tool_calls]
+            if calls and captured.conversation and is_cancelled(CURRENT.get()):
+                newest = await load()  # The cancel may have come during or after the block's own save.
+                if all(each.run_id != calls[-1].run_id for each in newest.messages):
+                    newest.messages += repair_messages(new_messages())
+                    newest.usage, newest.deferred_tool_requests = captured.conversation.usage, None
+                    await store.save(newest, scope=scope)
+            raise
+        finally:
+            MESSAGES_TO_SAVE.set(around)
