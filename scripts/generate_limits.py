@@ -72,7 +72,7 @@ PUBLIC: Final[dict[str, dict[str, str]]] = {
             SUSPECT_ALONE_MS""",
     },
     "Limits across workers": {
-        "tallystick._model.limit": """LIMIT_NAME_BYTES LIMIT_CONCURRENCY LIMIT_PERIOD_S RATE_GRANT_MS RUN_PLACES
+        "tallystick._model.limit": """LIMIT_NAME_BYTES LIMIT_CONCURRENCY LIMIT_PERIOD_S RATE_GRANT_MS
             PERMIT_THREAD_S PARKED_RUNS""",
         _CORE: "PERMITS PERMITS_OF_RUN RATE_KEYS PERMIT_OFFER_MS",
     },

@@ -17,16 +17,13 @@ LIMIT_CONCURRENCY: Final = 10_000
 """The highest `concurrency` of a `Limit`."""
 
 LIMIT_PERIOD_S: Final = 366 * 86400
-"""The most time that one permit can use up of the rate of a `Limit`."""
+"""The longest `per_s` of a `Limit`, and the longest time between two of its permits."""
 
 RATE_GRANT_MS: Final = 1000
 """A permit of a `Limit` with a rate is void unless it is used within this time."""
 
 PERMIT_THREAD_S: Final = 600
 """How long an attempt that has failed or timed out keeps its permit for a thread that it has started."""
-
-RUN_PLACES: Final = 32
-"""Waits for permits, from different blocks or steps of one run, that are checked for deadlocks at a time."""
 
 PARKED_RUNS: Final = 1000
 """Runs that a worker keeps beyond its `concurrency` while they only wait for permits."""
@@ -67,8 +64,8 @@ class Limit:
             raise _refused(self, "concurrency", "a concurrency, a rate or both")
         if most is not None and not (type(most) is int and 0 < most <= LIMIT_CONCURRENCY):
             raise _refused(self, "concurrency", f"a whole number from 1 to {LIMIT_CONCURRENCY} as its concurrency")
-        if not (_is_amount(self.per_s) and self.per_s):
-            raise _refused(self, "per_s", "a number of seconds above 0 as its per_s")
+        if not (_is_amount(self.per_s) and 0 < self.per_s <= LIMIT_PERIOD_S):
+            raise _refused(self, "per_s", "a number of seconds above 0, and of at most a year, as its per_s")
         if self.rate is None and self.per_s != 1:
             raise _refused(self, "rate", "a rate to go with per_s, since its concurrency has no period")
         if self.rate is not None and not (_is_amount(self.rate) and self.rate * LIMIT_PERIOD_S >= self.per_s):
@@ -110,8 +107,8 @@ def checked_units(limit: Limit, units: float) -> int:
     """Return the units of a permit, rounded up."""
     if limit.rate is None and units != 1:
         raise _refused(limit, "units", "a rate to count units, since its concurrency counts only permits")
-    if not (_is_amount(units) and units * limit.per_s / (limit.rate or math.inf) <= LIMIT_PERIOD_S):
-        raise _refused(limit, "units", "a number of units from 0 to what its rate allows in a year")
+    if not (_is_amount(units) and math.ceil(units) <= max(1, limit.rate or 1)):
+        raise _refused(limit, "units", "a number of units from 0 to its rate. Split a larger call, or lengthen per_s")
     return math.ceil(units)
 
 

@@ -57,6 +57,8 @@ REFUSED: Final = "This tool call was refused, and has not been made."
 NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
 
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
+_MILLION: Final = 1_000_000
+_NO_TOKENS: Final = "has reported no tokens. If it streams, let its client ask for them, as with include_usage"
 _OUTLINED_VALUES: Final = 2000
 _SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)
 
@@ -106,22 +108,33 @@ class LoopOptions:
         self._price = price
 
     def report(self, model: str, input_tokens: int, output_tokens: int) -> None:
-        """Add one model call to the usage of the current step."""
-        if has_tokens := input_tokens or output_tokens:  # Zeros would hide that a budget has nothing to count.
+        """Add one model call to the usage of the current step. Raises `Invalid` if a budget can't count it."""
+        unknown: dict[str, str] = {}
+        if has_tokens := input_tokens or output_tokens:
             usage(input_tokens=input_tokens, output_tokens=output_tokens)
-        elif self._price is not None:
-            warn_once(
-                f"the model {model!r} has reported no tokens, so a budget can't count them. If it streams, turn on "
-                "the setting of its client that asks for usage, such as include_usage"
-            )
-        if callable(price := self._price):
-            try:
-                if (dollars := float(price(model, input_tokens, output_tokens))) or has_tokens:
-                    usage(dollars=dollars)
-            except Exception as error:  # As any other error, it would have the model called and paid again.
-                raise Invalid(f"the function in price has failed for the model {model!r}") from error
-        elif price is not None and has_tokens:
-            usage(dollars=(input_tokens * price["input_tokens"] + output_tokens * price["output_tokens"]) / 1e6)
+        else:
+            unknown = dict.fromkeys(("input_tokens", "output_tokens"), _NO_TOKENS)
+        if (price := self._price) is None:
+            unknown["dollars"] = "has no price. Pass price= to its adapter, with zeros if the model is free"
+        elif (dollars := _dollars(price, model, input_tokens, output_tokens)) or has_tokens:
+            usage(dollars=dollars)
+        elif _dollars(price, model, _MILLION, _MILLION):  # A free model needs no counts.
+            unknown["dollars"] = _NO_TOKENS
+            warn_once(f"the model {model!r} {_NO_TOKENS}")
+        execution = execution_of(scope.run.payer or scope) if (scope := CURRENT.get()) else None
+        for name, why in unknown.items():
+            if execution and name in execution.budgeted:
+                text = f"the budget for {name} can't count a call, since the model {model!r} {why}"
+                raise Invalid(text, metadata={"field": "budget"})
+
+
+def _dollars(price: Price, model: str, input_tokens: int, output_tokens: int) -> float:
+    if not callable(price):
+        return (input_tokens * price["input_tokens"] + output_tokens * price["output_tokens"]) / _MILLION
+    try:
+        return float(price(model, input_tokens, output_tokens))
+    except Exception as error:  # As any other error, it would have the model called and paid again.
+        raise Invalid(f"the function in price has failed for the model {model!r}") from error
 
 
 @dataclass(frozen=True, eq=False)

@@ -18,7 +18,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
-from tallystick._model.limit import LIMIT_CONCURRENCY, PERMIT_THREAD_S, RATE_GRANT_MS, RUN_PLACES, Limit, circle_at
+from tallystick._model.limit import LIMIT_CONCURRENCY, PERMIT_THREAD_S, RATE_GRANT_MS, Limit, circle_at
 from tallystick._model.log import Consistency
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.watch import follow
@@ -177,7 +177,7 @@ class Permits:
         _check_outer_rates(permit)
         self.state_turns.check_can_give_way(permit, call)
         around = tuple(each.number for each in permit.around if each.is_held and each.queue[0] == self.ref.namespace)
-        if len(self._lines) >= RUN_PLACES and (permit.queue, around) not in self._lines:
+        if not permit.limit.concurrency:  # A wait for a rate always ends.
             around = ()
         async with self._first_in_line((permit.queue, around), permit, call):
             try:
@@ -261,6 +261,8 @@ class Permits:
             concurrency=limit.concurrency or 0,
             interval_ns=math.ceil(limit.per_s * 1e9 / rate) if rate else 0,
             units=permit.units,
+            period_ms=math.ceil(limit.per_s * 1000) if rate else 0,
+            period_units=int(min(rate or 0, 2**53)),
             outlasts_lease=permit.outlasts_lease,
             around=around,
             idempotency_key=self._calls.runtime.new_key(),

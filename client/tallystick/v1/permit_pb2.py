@@ -25,31 +25,31 @@ _sym_db = _symbol_database.Default()
 from tallystick.v1 import common_pb2 as tallystick_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atallystick/v1/permit.proto\x12\rtallystick.v1\x1a\x1atallystick/v1/common.proto\"\x82\x02\n\x10\x41skPermitRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0c\n\x04\x63\x61ll\x18\x03 \x01(\t\x12\r\n\x05limit\x18\x04 \x01(\t\x12\x0b\n\x03key\x18\x05 \x01(\t\x12\x13\n\x0b\x63oncurrency\x18\x06 \x01(\r\x12\x13\n\x0binterval_ns\x18\x07 \x01(\x04\x12\r\n\x05units\x18\x08 \x01(\x04\x12\x16\n\x0eoutlasts_lease\x18\t \x01(\x08\x12\x0e\n\x06\x61round\x18\n \x03(\x04\x12\x17\n\x0fidempotency_key\x18\x0b \x01(\t\x12\x13\n\x0bis_repeated\x18\x0c \x01(\x08\"\xa8\x01\n\x0ePermitResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12)\n\x05state\x18\x03 \x01(\x0e\x32\x1a.tallystick.v1.PermitState\x12\x13\n\x0bshould_stay\x18\x04 \x01(\x08\x12\x17\n\x0fis_behind_block\x18\x05 \x01(\x08\"L\n\x12WatchPermitRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\x0e\n\x06number\x18\x02 \x01(\x04\"]\n\x14ReleasePermitRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0e\n\x06number\x18\x03 \x01(\x04\"l\n\x15SetAwaitedRunsRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x0c\n\x04runs\x18\x04 \x03(\x04\"d\n\x12ListPermitsRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\t\x12\r\n\x05\x61gent\x18\x03 \x01(\t\x12\r\n\x05limit\x18\x04 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x05 \x01(\x04\"\xa6\x01\n\x0cListedPermit\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05limit\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\r\n\x05\x61gent\x18\x04 \x01(\t\x12\x0b\n\x03run\x18\x05 \x01(\t\x12\x0c\n\x04\x63\x61ll\x18\x06 \x01(\t\x12)\n\x05state\x18\x07 \x01(\x0e\x32\x1a.tallystick.v1.PermitState\x12\x15\n\rsince_unix_ms\x18\x08 \x01(\x04\"\x80\x01\n\x13ListPermitsResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12,\n\x07permits\x18\x02 \x03(\x0b\x32\x1b.tallystick.v1.ListedPermit\x12\x0c\n\x04more\x18\x03 \x01(\x08*\x8f\x01\n\x0bPermitState\x12\x1c\n\x18PERMIT_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11PERMIT_STATE_HELD\x10\x01\x12\x18\n\x14PERMIT_STATE_OFFERED\x10\x02\x12\x18\n\x14PERMIT_STATE_WAITING\x10\x03\x12\x17\n\x13PERMIT_STATE_ABSENT\x10\x04\x32\xb1\x03\n\rPermitService\x12K\n\tAskPermit\x12\x1f.tallystick.v1.AskPermitRequest\x1a\x1d.tallystick.v1.PermitResponse\x12Q\n\x0bWatchPermit\x12!.tallystick.v1.WatchPermitRequest\x1a\x1d.tallystick.v1.PermitResponse0\x01\x12S\n\rReleasePermit\x12#.tallystick.v1.ReleasePermitRequest\x1a\x1d.tallystick.v1.PermitResponse\x12U\n\x0eSetAwaitedRuns\x12$.tallystick.v1.SetAwaitedRunsRequest\x1a\x1d.tallystick.v1.PermitResponse\x12T\n\x0bListPermits\x12!.tallystick.v1.ListPermitsRequest\x1a\".tallystick.v1.ListPermitsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atallystick/v1/permit.proto\x12\rtallystick.v1\x1a\x1atallystick/v1/common.proto\"\xab\x02\n\x10\x41skPermitRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0c\n\x04\x63\x61ll\x18\x03 \x01(\t\x12\r\n\x05limit\x18\x04 \x01(\t\x12\x0b\n\x03key\x18\x05 \x01(\t\x12\x13\n\x0b\x63oncurrency\x18\x06 \x01(\r\x12\x13\n\x0binterval_ns\x18\x07 \x01(\x04\x12\r\n\x05units\x18\x08 \x01(\x04\x12\x16\n\x0eoutlasts_lease\x18\t \x01(\x08\x12\x0e\n\x06\x61round\x18\n \x03(\x04\x12\x17\n\x0fidempotency_key\x18\x0b \x01(\t\x12\x13\n\x0bis_repeated\x18\x0c \x01(\x08\x12\x11\n\tperiod_ms\x18\r \x01(\x04\x12\x14\n\x0cperiod_units\x18\x0e \x01(\x04\"\xa8\x01\n\x0ePermitResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12)\n\x05state\x18\x03 \x01(\x0e\x32\x1a.tallystick.v1.PermitState\x12\x13\n\x0bshould_stay\x18\x04 \x01(\x08\x12\x17\n\x0fis_behind_block\x18\x05 \x01(\x08\"L\n\x12WatchPermitRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\x0e\n\x06number\x18\x02 \x01(\x04\"]\n\x14ReleasePermitRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0e\n\x06number\x18\x03 \x01(\x04\"l\n\x15SetAwaitedRunsRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x0c\n\x04runs\x18\x04 \x03(\x04\"d\n\x12ListPermitsRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\t\x12\r\n\x05\x61gent\x18\x03 \x01(\t\x12\r\n\x05limit\x18\x04 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x05 \x01(\x04\"\xa6\x01\n\x0cListedPermit\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05limit\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\r\n\x05\x61gent\x18\x04 \x01(\t\x12\x0b\n\x03run\x18\x05 \x01(\t\x12\x0c\n\x04\x63\x61ll\x18\x06 \x01(\t\x12)\n\x05state\x18\x07 \x01(\x0e\x32\x1a.tallystick.v1.PermitState\x12\x15\n\rsince_unix_ms\x18\x08 \x01(\x04\"\x80\x01\n\x13ListPermitsResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12,\n\x07permits\x18\x02 \x03(\x0b\x32\x1b.tallystick.v1.ListedPermit\x12\x0c\n\x04more\x18\x03 \x01(\x08*\x8f\x01\n\x0bPermitState\x12\x1c\n\x18PERMIT_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11PERMIT_STATE_HELD\x10\x01\x12\x18\n\x14PERMIT_STATE_OFFERED\x10\x02\x12\x18\n\x14PERMIT_STATE_WAITING\x10\x03\x12\x17\n\x13PERMIT_STATE_ABSENT\x10\x04\x32\xb1\x03\n\rPermitService\x12K\n\tAskPermit\x12\x1f.tallystick.v1.AskPermitRequest\x1a\x1d.tallystick.v1.PermitResponse\x12Q\n\x0bWatchPermit\x12!.tallystick.v1.WatchPermitRequest\x1a\x1d.tallystick.v1.PermitResponse0\x01\x12S\n\rReleasePermit\x12#.tallystick.v1.ReleasePermitRequest\x1a\x1d.tallystick.v1.PermitResponse\x12U\n\x0eSetAwaitedRuns\x12$.tallystick.v1.SetAwaitedRunsRequest\x1a\x1d.tallystick.v1.PermitResponse\x12T\n\x0bListPermits\x12!.tallystick.v1.ListPermitsRequest\x1a\".tallystick.v1.ListPermitsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tallystick.v1.permit_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_PERMITSTATE']._serialized_start=1191
-  _globals['_PERMITSTATE']._serialized_end=1334
+  _globals['_PERMITSTATE']._serialized_start=1232
+  _globals['_PERMITSTATE']._serialized_end=1375
   _globals['_ASKPERMITREQUEST']._serialized_start=74
-  _globals['_ASKPERMITREQUEST']._serialized_end=332
-  _globals['_PERMITRESPONSE']._serialized_start=335
-  _globals['_PERMITRESPONSE']._serialized_end=503
-  _globals['_WATCHPERMITREQUEST']._serialized_start=505
-  _globals['_WATCHPERMITREQUEST']._serialized_end=581
-  _globals['_RELEASEPERMITREQUEST']._serialized_start=583
-  _globals['_RELEASEPERMITREQUEST']._serialized_end=676
-  _globals['_SETAWAITEDRUNSREQUEST']._serialized_start=678
-  _globals['_SETAWAITEDRUNSREQUEST']._serialized_end=786
-  _globals['_LISTPERMITSREQUEST']._serialized_start=788
-  _globals['_LISTPERMITSREQUEST']._serialized_end=888
-  _globals['_LISTEDPERMIT']._serialized_start=891
-  _globals['_LISTEDPERMIT']._serialized_end=1057
-  _globals['_LISTPERMITSRESPONSE']._serialized_start=1060
-  _globals['_LISTPERMITSRESPONSE']._serialized_end=1188
-  _globals['_PERMITSERVICE']._serialized_start=1337
-  _globals['_PERMITSERVICE']._serialized_end=1770
+  _globals['_ASKPERMITREQUEST']._serialized_end=373
+  _globals['_PERMITRESPONSE']._serialized_start=376
+  _globals['_PERMITRESPONSE']._serialized_end=544
+  _globals['_WATCHPERMITREQUEST']._serialized_start=546
+  _globals['_WATCHPERMITREQUEST']._serialized_end=622
+  _globals['_RELEASEPERMITREQUEST']._serialized_start=624
+  _globals['_RELEASEPERMITREQUEST']._serialized_end=717
+  _globals['_SETAWAITEDRUNSREQUEST']._serialized_start=719
+  _globals['_SETAWAITEDRUNSREQUEST']._serialized_end=827
+  _globals['_LISTPERMITSREQUEST']._serialized_start=829
+  _globals['_LISTPERMITSREQUEST']._serialized_end=929
+  _globals['_LISTEDPERMIT']._serialized_start=932
+  _globals['_LISTEDPERMIT']._serialized_end=1098
+  _globals['_LISTPERMITSRESPONSE']._serialized_start=1101
+  _globals['_LISTPERMITSRESPONSE']._serialized_end=1229
+  _globals['_PERMITSERVICE']._serialized_start=1378
+  _globals['_PERMITSERVICE']._serialized_end=1811
 # @@protoc_insertion_point(module_scope)

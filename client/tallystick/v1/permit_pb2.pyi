@@ -63,6 +63,8 @@ class AskPermitRequest(_message.Message):
     AROUND_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     IS_REPEATED_FIELD_NUMBER: _builtins.int
+    PERIOD_MS_FIELD_NUMBER: _builtins.int
+    PERIOD_UNITS_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     call: _builtins.str
     limit: _builtins.str
@@ -77,6 +79,9 @@ class AskPermitRequest(_message.Message):
     idempotency_key: _builtins.str
     is_repeated: _builtins.bool
     """an earlier attempt may still be on its way, and must then do nothing"""
+    period_ms: _builtins.int
+    """no period of this length gets more than `period_units`"""
+    period_units: _builtins.int
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -98,10 +103,12 @@ class AskPermitRequest(_message.Message):
         around: _abc.Iterable[_builtins.int] | None = ...,
         idempotency_key: _builtins.str = ...,
         is_repeated: _builtins.bool = ...,
+        period_ms: _builtins.int = ...,
+        period_units: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "around", b"around", "call", b"call", "concurrency", b"concurrency", "epoch", b"epoch", "idempotency_key", b"idempotency_key", "interval_ns", b"interval_ns", "is_repeated", b"is_repeated", "key", b"key", "limit", b"limit", "outlasts_lease", b"outlasts_lease", "units", b"units"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "around", b"around", "call", b"call", "concurrency", b"concurrency", "epoch", b"epoch", "idempotency_key", b"idempotency_key", "interval_ns", b"interval_ns", "is_repeated", b"is_repeated", "key", b"key", "limit", b"limit", "outlasts_lease", b"outlasts_lease", "period_ms", b"period_ms", "period_units", b"period_units", "units", b"units"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

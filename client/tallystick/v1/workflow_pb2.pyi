@@ -201,7 +201,7 @@ class RunInfo(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     CANCEL_DETAIL_FIELD_NUMBER: _builtins.int
     UNREPORTED_FIELD_NUMBER: _builtins.int
-    IS_UNDER_BUDGET_FIELD_NUMBER: _builtins.int
+    BUDGETED_FIELD_NUMBER: _builtins.int
     agent: _builtins.str
     id: _builtins.str
     number: _builtins.int
@@ -263,8 +263,6 @@ class RunInfo(_message.Message):
     """its time limit; 0: none"""
     cancel_detail: _builtins.str
     """why it is cancelled, where `cancel` is too coarse: a budget, or a replacement"""
-    is_under_budget: _builtins.bool
-    """of ClaimRuns: it or an ancestor has a budget"""
     @_builtins.property
     def parent(self) -> Global___RunName: ...
     @_builtins.property
@@ -278,6 +276,10 @@ class RunInfo(_message.Message):
     @_builtins.property
     def unreported(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """it is done, and its usage lacks these figures of its budget"""
+
+    @_builtins.property
+    def budgeted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """of ClaimRuns: the figures for which it or an ancestor has a budget"""
 
     def __init__(
         self,
@@ -323,11 +325,11 @@ class RunInfo(_message.Message):
         timeout_ms: _builtins.int = ...,
         cancel_detail: _builtins.str = ...,
         unreported: _abc.Iterable[_builtins.str] | None = ...,
-        is_under_budget: _builtins.bool = ...,
+        budgeted: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "awaited_limit", b"awaited_limit", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "cancel", b"cancel", "cancel_detail", b"cancel_detail", "conditions", b"conditions", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "is_under_budget", b"is_under_budget", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "unreported", b"unreported", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "awaited_limit", b"awaited_limit", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "budgeted", b"budgeted", "cancel", b"cancel", "cancel_detail", b"cancel_detail", "conditions", b"conditions", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "unreported", b"unreported", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -145,7 +145,7 @@ class Execution:
         self.gate: Final = PauseGate()
         self.is_strict: Final = is_strict or workflow.strict
         self.is_free_of_pause: Final = stored.is_free_of_pause
-        self.is_under_budget: Final = stored.is_under_budget
+        self.budgeted: Final = stored.budgeted
         self.children: Final = FailedChildren(self.store, stored)
         self.claims: Final[list[HeldClaim]] = []
         self.is_end_stored = False
@@ -538,7 +538,7 @@ def current_execution() -> Execution | None:
 def check_no_budget(workflow: str) -> None:
     """Refuse to start or schedule a run without a parent if the calling code is under a budget."""
     scope = CURRENT.get()
-    if scope and (execution := execution_of(scope.run.payer or scope)) and execution.is_under_budget:
+    if scope and (execution := execution_of(scope.run.payer or scope)) and execution.budgeted:
         raise Invalid(
             f"run {execution.id!r} is under a budget, which {workflow} would escape, since it wouldn't be a child. "
             "Use start or run in the same namespace and store, from a workflow rather than a plain run",

@@ -6,6 +6,7 @@ from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from tallystick._model.digests import digest_of
+from tallystick.errors import Invalid
 from tallystick.runs.log import AgentLog
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
@@ -33,6 +34,8 @@ class StepOutput:
         self._earlier_steps_with_text: set[str] | None = None
         self._cancelled_in: dict[str, list[tuple[str, int]]] = {}
         self._attempts_with_text: WeakSet[Scope] = WeakSet()
+        self._has_figures: WeakKeyDictionary[Scope, bool] = WeakKeyDictionary()
+        """For each attempt that has called `usage`, whether it has passed any figure."""
         self._earlier: WeakKeyDictionary[Scope, list[OutputEvent]] = WeakKeyDictionary()
 
     def add(self, scope: Scope, kind: OutputKind.ValueType, text: bytes) -> None:
@@ -46,11 +49,16 @@ class StepOutput:
             step = self._label(scope.inside)
         else:
             return  # A thread or task has outlived its attempt.
+        if scope.inside and kind != OUTPUT_KIND_VALUE and text == b"{}":  # A later part of a stream may have figures.
+            self._has_figures.setdefault(scope, False)
+            return
         event = OutputEvent(kind=kind, step=step, attempt=scope.attempt, value=text)
         self._output.add(event, self._log.deferred_begin(scope.inside))
         if scope.inside and kind == OUTPUT_KIND_VALUE:
             self._steps_with_text.add(scope.inside)
             self._attempts_with_text.update(scope.chain[1:])
+        elif scope.inside:
+            self._has_figures[scope] = True
 
     @property
     def is_over_budget(self) -> bool:
@@ -77,6 +85,12 @@ class StepOutput:
             await self._withdraw_skipped(scope)
         await self._output.flush()
         self._output.raise_if_refused(self._label(scope.inside))
+        if self._stored.budgeted and self._has_figures.get(scope) is False:
+            raise Invalid(
+                "a step has passed no figure to tallystick.usage, so the budget of its run can't count it. If its "
+                "model streams, ask for the counts, as with include_usage. If it was free, report a figure of 0",
+                metadata={"field": "budget"},
+            )
         self._completed.add(scope.inside)
 
     async def flush_all(self) -> None:

@@ -49,6 +49,8 @@ class PermitServicer(calls.StoreServicer, permit_pb2_grpc.PermitServiceServicer)
             tuple(request.around),
             request.idempotency_key,
             request.is_repeated,
+            request.period_ms,
+            request.period_units,
         )
         done = await self._log.submit(command, calls.timeout_s(context), PermitResult, what="a limit")
         if done.is_circle:

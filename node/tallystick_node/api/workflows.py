@@ -608,7 +608,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             infos.append(self._info(run, tuple(Text) if left_bytes > 0 else ()))
             asked = Target(run.namespace, pause_request(run.agent, run.target.branch))
             infos[-1].is_free_of_pause = not self._read(partial(self._is_held, asked))
-            infos[-1].is_under_budget = self._read(partial(budgets.is_covered, self._rows, run))
+            infos[-1].budgeted.extend(self._read(partial(budgets.figures, self._rows, run)))
             if run.claims > 1:
                 infos[-1].has_no_lasting_steps = not self._read(partial(self._reads.steps.has_lasting, run.target))
             left_bytes -= infos[-1].ByteSize()

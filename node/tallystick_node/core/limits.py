@@ -329,7 +329,7 @@ PERMITS_OF_RUN: Final = 10_000
 """Permits that one run holds or waits for."""
 
 RATE_KEYS: Final = 100_000
-"""Limits and keys of a store whose rate is being counted. One is forgotten soon after it could grant a permit again."""
+"""Limits and keys of a store whose rate is being counted. One is forgotten after a period without a permit."""
 
 PERMIT_OFFER_MS: Final = 5000
 """A waiter at a limit without a rate is passed over if no worker takes its permit within this time."""
@@ -338,7 +338,7 @@ PERMIT_CLOCK_AHEAD_MS: Final = 10_000
 """If a limit was last served this far in the future, that clock was wrong, and its rate counts from now."""
 
 CIRCLE_RUNS: Final = 10_000
-"""Runs that are followed to find out whether a run would wait for itself."""
+"""Runs, or queues of limits, that are followed to find out whether a run would wait for itself."""
 
 ERASED_RUN_KEYS: Final = 1000
 """The newest runs of an erased agent, and its newest messages, whose ids and keys don't create it again for an hour."""

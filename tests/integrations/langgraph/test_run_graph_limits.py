@@ -140,3 +140,10 @@ async def test_a_stopping_worker_waits_only_for_a_task_that_has_made_a_call(clus
         assert await run.status() == status
     async with client.worker(paced_turn):
         await run.result(timeout_s=40)
+
+
+@pytest.mark.parametrize("node", ["awaits", "on_thread"])
+async def test_a_model_without_token_counts_is_refused_under_a_budget(tmp_path, node):
+    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
+        with pytest.raises(tallystick.Invalid, match="has reported no tokens"):
+            await client.agent("a").run(limited_turn.with_options(budget={"output_tokens": 100}), node)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from decimal import Decimal
 
 import grpc
@@ -333,7 +333,7 @@ async def test_a_continued_run_gets_the_new_budget(cluster, client):
         assert happened.count("paid") == paid
 
 
-@tallystick.workflow(budget={"dollars": 1, "input_tokens": 1, "euros": 1})
+@tallystick.workflow(budget={"euros": 1})
 async def reporting_oddly(agent):
     for price in {"input_tokens": 1, "output_tokens": 1}, lambda *_: 0:
         LoopOptions(None, None, price).report("silent", 0, 0)
@@ -342,7 +342,45 @@ async def reporting_oddly(agent):
 
 
 @simulated()
-async def test_decimals_are_reported_and_missing_tokens_are_not(cluster, client, caplog):
+async def test_decimals_are_reported_and_missing_tokens_are_not(cluster, client):
     await client.agent("a").run(reporting_oddly)
     assert [each.usage async for each in client.runs()] == [{"euros": 0.75}]
-    assert caplog.text.count("ended without reporting that figure") == 2
+
+
+PRICES = {"paid": {"input_tokens": 1, "output_tokens": 1}, "free": lambda *_: 0, "flat": lambda *_: 0.1, "none": None}
+
+
+@tallystick.step
+async def counted_model(price, tokens):
+    happened.append("paid")
+    if price in PRICES:
+        LoopOptions(None, None, PRICES[price]).report("small", tokens, tokens)
+    else:
+        for chunk in None, {"input_tokens": tokens}, None:
+            tallystick.usage(chunk)
+
+
+@tallystick.workflow
+async def counting_in_child(agent, *call):
+    is_child = agent.name == "child"
+    await (counted_model(*call) if is_child else agent.client.agent("child").run(counting_in_child, *call))
+
+
+@pytest.mark.parametrize(
+    ("figure", "price", "tokens", "refusal"),
+    [
+        ("dollars", "paid", 0, "has reported no tokens"),
+        ("dollars", "none", 1, "has no price"),
+        ("output_tokens", "flat", 0, "has reported no tokens"),
+        ("input_tokens", "no adapter", 0, "has passed no figure"),
+        ("input_tokens", "no adapter", 1, ""),
+        ("input_tokens", "none", 1, ""),
+        ("dollars", "free", 0, ""),
+        ("dollars", "flat", 0, ""),
+    ],
+)
+@simulated()
+async def test_a_call_that_a_budget_cannot_count_is_refused(cluster, client, figure, price, tokens, refusal):
+    with pytest.raises(tallystick.Invalid, match=refusal) if refusal else nullcontext():
+        await client.agent("a").run(counting_in_child.with_options(budget={figure: 5}), price, tokens)
+    assert happened == ["paid"]

@@ -324,9 +324,62 @@ async def test_a_run_with_many_keys_has_few_open_requests(cluster, client, monke
 @simulated()
 async def test_units_delay_the_next_call_only_in_their_own_namespace(cluster, client):
     async def spend(agent):
-        async with agent.limit(Limit("words", rate=1), units=10):
+        async with agent.limit(Limit("words", rate=60, per_s=60), units=10):
             return cluster.now
 
     async with cluster.connect(namespace="other") as other:
         times = [await each.agent("a").run(spend) for each in (client, other, client)]
     assert [round(each - times[0]) for each in times] == [0, 0, 10]
+
+
+@pytest.mark.parametrize(("sizes", "most_s"), [([900] * 3, 121), ([1, 1000, 300, 300, 1, 600], 181), ([70] * 29, 125)])
+@simulated()
+async def test_no_period_gets_more_units_than_the_rate(cluster, client, sizes, most_s):
+    async def spend(agent):
+        with pytest.raises(tallystick.Invalid, match="Split a larger call"):
+            agent.limit(words, units=1001)
+        for units in sizes:
+            async with agent.limit(words, units=units):
+                grants.append((cluster.now, units))
+
+    words, grants = Limit("words", rate=1000, per_s=60), []
+    await client.agent("a").run(spend)
+    assert max(sum(units for at, units in grants if start <= at < start + 59.8) for start, _ in grants) <= 1000
+    assert grants[-1][0] - grants[0][0] < most_s
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "pairs",
+    [
+        [*([f"x{n}", "a"] for n in range(40)), "ab", "ba"],
+        [[str(n), str((n + 1) % 110)] for n in range(110)],
+    ],
+    ids=["behind other waits", "long"],
+)
+@simulated()
+async def test_a_circle_among_many_waits_of_one_run_is_refused(cluster, client, pairs):
+    async with asyncio.timeout(600):
+        ends = await client.agent("a").run(nesting, pairs)
+    assert [end for end in ends if end != "done"] == [Reason.RUN_CIRCLE.name]
+
+
+@tallystick.workflow
+async def passing_down(agent, held, wanted, depth, sleepers=0):
+    async with agent.limit(MUTEX, key=held) if held else nullcontext():
+        await agent.sleep(5 if wanted else 100)
+        if depth:
+            tasks = enumerate([("", 0)] * sleepers + [(wanted, depth - 1)])
+            team = [await agent.client.agent(f"{agent.name}/{n}").start(passing_down, "", *task) for n, task in tasks]
+            await agent.results(team)
+        elif wanted:
+            await locked(wanted)
+
+
+@pytest.mark.parametrize(("depth", "sleepers"), [(3, 0), pytest.param(1, 33, marks=pytest.mark.long)])
+@simulated()
+async def test_a_circle_through_deep_or_large_teams_is_refused(cluster, client, depth, sleepers):
+    async with client.worker(passing_down):
+        runs = [await client.agent(keys).start(passing_down, *keys, depth, sleepers) for keys in ("ab", "ba")]
+        ends = await asyncio.gather(*(run.result(timeout_s=300) for run in runs), return_exceptions=True)
+    assert [end.reason for end in ends if end] == [Reason.RUN_CIRCLE]

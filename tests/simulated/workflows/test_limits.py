@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 ONE = Limit("one", concurrency=1)
 PAIR = Limit("pair", concurrency=2)
 PROVIDER = Limit("provider", concurrency=5, rate=290, per_s=60)
-TOKENS = Limit("tokens", rate=100)
+TOKENS = Limit("tokens", rate=6000, per_s=60)
 
 
 def now():

@@ -326,9 +326,14 @@ class GraphTasks(BaseCallbackHandler):
             message = getattr(reply, "message", None)
             if not part.is_in_step and (task := self._parts.get(part.ns)):
                 task.asked_for.update(each["id"] for each in getattr(message, "tool_calls", ()))
-            if used := getattr(message, "usage_metadata", None):
+            used = getattr(message, "usage_metadata", None) or {}
+            try:
                 with part.scope.entered():
-                    self._options.report(part.model, used["input_tokens"], used["output_tokens"])
+                    self._options.report(part.model, used.get("input_tokens", 0), used.get("output_tokens", 0))
+            except Invalid as refusal:
+                self._parts.get(part.ns, part).refusal = refusal
+                self._end(run_id, refusal)
+                raise
         replies = [getattr(each, "message", each.text) for group in response.generations for each in group]
         self.on_tool_end(replies, run_id=run_id)
 

@@ -2733,6 +2733,8 @@ class AskPermit(_message.Message):
     AROUND_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     IS_REPEATED_FIELD_NUMBER: _builtins.int
+    PERIOD_MS_FIELD_NUMBER: _builtins.int
+    PERIOD_UNITS_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     call: _builtins.str
     limit: _builtins.str
@@ -2743,6 +2745,8 @@ class AskPermit(_message.Message):
     outlasts_lease: _builtins.bool
     idempotency_key: _builtins.str
     is_repeated: _builtins.bool
+    period_ms: _builtins.int
+    period_units: _builtins.int
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -2762,10 +2766,12 @@ class AskPermit(_message.Message):
         around: _abc.Iterable[_builtins.int] | None = ...,
         idempotency_key: _builtins.str = ...,
         is_repeated: _builtins.bool = ...,
+        period_ms: _builtins.int = ...,
+        period_units: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["around", b"around", "call", b"call", "concurrency", b"concurrency", "epoch", b"epoch", "idempotency_key", b"idempotency_key", "interval_ns", b"interval_ns", "is_repeated", b"is_repeated", "key", b"key", "limit", b"limit", "outlasts_lease", b"outlasts_lease", "target", b"target", "units", b"units"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["around", b"around", "call", b"call", "concurrency", b"concurrency", "epoch", b"epoch", "idempotency_key", b"idempotency_key", "interval_ns", b"interval_ns", "is_repeated", b"is_repeated", "key", b"key", "limit", b"limit", "outlasts_lease", b"outlasts_lease", "period_ms", b"period_ms", "period_units", b"period_units", "target", b"target", "units", b"units"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -66,9 +66,9 @@ def covering(rows: WorkflowTables, run: RunRecord) -> list[tuple[RunRecord, Budg
     return [(each, budget) for each in chain if (budget := rows.budget(each.number)) is not None]
 
 
-def is_covered(rows: WorkflowTables, run: RunRecord) -> bool:
-    """Return whether the usage of a run counts against any amount."""
-    return any(budget.amounts for _, budget in covering(rows, run))
+def figures(rows: WorkflowTables, run: RunRecord) -> list[str]:
+    """Return the figures of a run's usage that count against a budget."""
+    return sorted({name for _, budget in covering(rows, run) for name in budget.amounts})
 
 
 def enforce(tables: Tables, run: RunRecord, budget: Budget, now: int) -> list[Event]:
@@ -122,7 +122,7 @@ def check_retry(rows: WorkflowTables, run: RunRecord) -> None:
 
 def check_schedule(rows: WorkflowTables, creator: RunRecord) -> None:
     """Refuse a schedule that is set under a budget, since the runs of a schedule are nobody's descendants."""
-    if is_covered(rows, creator):
+    if figures(rows, creator):
         raise Invalid(
             f"run {creator.id!r} is under a budget, which the runs of a schedule would escape. "
             "Plan each run with start(..., at=...), or set the schedule from code that has no budget",

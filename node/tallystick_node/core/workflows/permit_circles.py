@@ -2,48 +2,56 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from tallystick._model import limit as bounds
 from tallystick_node.core import limits
-from tallystick_node.core.workflows.permit_records import Permit, PermitState
+from tallystick_node.core.workflows.permit_records import Permit, PermitState, Wanted
 from tallystick_node.core.workflows.records import WaitKind
 
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Tables
 
-_QUEUES: Final = 100
-"""A search follows at most this many queues."""
-
 
 def is_circle(tables: Tables, waiter: Permit) -> bool:
-    """Return whether a waiter is in a deadlock."""
+    """Return whether a waiter is in a deadlock. One that depends on too many queues to follow counts as such."""
     if not (waiter.concurrency and (waiter.around or tables.workflows.permits.awaiting)):
         return False
     of_ancestors = cache(partial(_permits_of_ancestors, tables, waiter))
+    own = Wanted(waiter.queue, waiter.concurrency)
 
-    def waits_under(holder: Permit) -> list[Permit]:
+    def waits_under(holder: Permit) -> Sequence[Wanted]:
         is_above = holder.number in waiter.around or (holder.awaited and holder.number in of_ancestors())
-        return [waiter] if is_above else _waits_under(tables, holder)
+        return [own] if is_above else tables.workflows.permits.wanted_under(holder)
 
-    stuck: dict[bytes, list[list[Permit]]] = {}
-    left = [waiter]
-    while left and len(stuck) < _QUEUES:
-        if (wanted := left.pop()).queue not in stuck:
-            stuck[wanted.queue] = _waits_of_holders(tables, wanted, waits_under)
-            left += [each for waits in stuck[wanted.queue] for each in waits]
+    holders: dict[Wanted, list[set[Wanted]]] = {}
+    left = [own]
+    while left and len(holders) < limits.CIRCLE_RUNS:
+        if (wanted := left.pop()) not in holders:
+            holders[wanted] = _waits_of_holders(tables, wanted, waits_under)
+            left += sorted(each for waits in holders[wanted] for each in waits)
+    return own not in _ending(holders)
 
-    def is_stuck(each: Permit) -> bool:
-        return len(stuck.get(each.queue, ())) >= each.concurrency
 
-    while is_stuck(waiter):  # Drop the holders whose waits can all end, until there are no more of them.
-        fewer = {queue: [waits for waits in holders if any(map(is_stuck, waits))] for queue, holders in stuck.items()}
-        if fewer == stuck:
-            return True
-        stuck = fewer
-    return False
+def _ending(holders: dict[Wanted, list[set[Wanted]]]) -> list[Wanted]:
+    """Return the waits that can end, given what each holder of their queues waits for. It empties those sets."""
+    stuck = {wanted: sum(map(bool, each)) for wanted, each in holders.items()}
+    behind = defaultdict[Wanted, list[tuple[Wanted, set[Wanted]]]](list)
+    for wanted, each in holders.items():
+        for waits in each:
+            for inner in waits:
+                behind[inner].append((wanted, waits))
+    ending = [wanted for wanted, count in stuck.items() if count < wanted.concurrency]
+    for inner in ending:  # The list grows meanwhile.
+        for wanted, waits in behind[inner]:
+            waits.remove(inner)
+            stuck[wanted] -= not waits
+            if not waits and stuck[wanted] == wanted.concurrency - 1:
+                ending.append(wanted)
+    return ending
 
 
 def awaited_by(tables: Tables, number: int) -> Sequence[int]:
@@ -64,23 +72,13 @@ def _permits_of_ancestors(tables: Tables, waiter: Permit) -> set[int]:
     return found
 
 
-def _waits_of_holders(tables: Tables, wanted: Permit, under: Callable[[Permit], list[Permit]]) -> list[list[Permit]]:
-    """Return the waiters under each holder of a queue, or nothing if enough holders wait for no permit."""
-    rows, found = tables.workflows.permits, list[list[Permit]]()
+def _waits_of_holders(tables: Tables, wanted: Wanted, under: Callable[[Permit], Sequence[Wanted]]) -> list[set[Wanted]]:
+    """Return the waits under each holder of a queue, or nothing if enough holders wait for no permit."""
+    rows, found = tables.workflows.permits, list[set[Wanted]]()
     spare = rows.count_given(wanted.queue) - wanted.concurrency
     for count in max(0, spare + 1), bounds.LIMIT_CONCURRENCY:  # Usually the first holder decides.
         for holder in rows.in_state(wanted.queue, PermitState.HELD, count)[len(found) :]:
-            found.append(under(holder))
+            found.append(set(under(holder)))
             if (spare := spare - (not found[-1])) < 0:
                 return []
-    return found
-
-
-def _waits_under(tables: Tables, holder: Permit) -> list[Permit]:
-    """Return the waiters among the calls under a permit, and among the runs that its holder waits for."""
-    rows, most = tables.workflows, bounds.RUN_PLACES
-    found = list(rows.permits.waiters_under(holder, most))
-    for run in filter(None, map(rows.run_numbered, holder.awaited[:most])):
-        if not run.status.has_ended:  # If a waiter belongs to another run of its agent, it is queued behind that one.
-            found += rows.permits.waiters_of(run.target, most)
     return found

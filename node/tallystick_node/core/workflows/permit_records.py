@@ -46,6 +46,8 @@ class Permit(NamedTuple):
     concurrency: int
     interval_ns: int
     units: int
+    period_ms: int
+    period_units: int
     outlasts_lease: int
     since_unix_ms: int
     around: tuple[int, ...] = ()
@@ -61,8 +63,9 @@ class QueueTimes(NamedTuple):
 
     Attributes:
         granted_unix_us, units: the last grant that had a rate.
-        kept_until_unix_ms: when that grant has been paid for at its own rate.
+        kept_until_unix_ms: when that grant no longer counts for its rate.
         served_unix_ms, due_unix_ms: when the queue was last served, and when that is needed again.
+        recent: for each slice of the last period, the time of its last grant in milliseconds, and all its units.
     """
 
     queue: bytes
@@ -71,6 +74,14 @@ class QueueTimes(NamedTuple):
     kept_until_unix_ms: int = 0
     served_unix_ms: int = 0
     due_unix_ms: int = 0
+    recent: tuple[tuple[int, int], ...] = ()
+
+
+class Wanted(NamedTuple):
+    """A queue in which a call waits until fewer permits than `concurrency` are given."""
+
+    queue: bytes
+    concurrency: int
 
 
 class PermitTables(Protocol):
@@ -95,12 +106,8 @@ class PermitTables(Protocol):
         """Return the row of an agent in a queue that is not held, and that has these permits around it."""
         ...
 
-    def waiters_of(self, target: Target, limit: int) -> Sequence[Permit]:
-        """Return the rows of an agent that wait at a concurrency, beginning with those under other permits."""
-        ...
-
-    def waiters_under(self, holder: Permit, limit: int) -> Sequence[Permit]:
-        """Return the rows of any agent that wait at a concurrency, and have this permit around them."""
+    def wanted_under(self, holder: Permit) -> Sequence[Wanted]:
+        """Return where the calls under a permit wait, and the runs that its holder waits for, also through others."""
         ...
 
     def in_state(self, queue: bytes, state: PermitState, limit: int) -> Sequence[Permit]: ...

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 _TIMER_DELAY_MS: Final = 20
 """A grant that comes this late still counts from the time at which it was due, or timers would lower the rate."""
+_SLICES: Final = 60
+"""The grants of a period are stored as this many sums, which can cost a busy limit one such share of its rate."""
 _STAYING_WAITERS: Final = 8
 """So many waiters at the front keep their workers after a missed turn, since their replay may outlast any offer."""
 
@@ -50,6 +52,8 @@ class AskPermit:
     around: tuple[int, ...]
     idempotency_key: str
     is_repeated: bool = False
+    period_ms: int = 0
+    period_units: int = 0
 
     def check(self) -> None:
         _check_lease(self.target, self.epoch)
@@ -60,7 +64,8 @@ class AskPermit:
         checks.check_number("concurrency", self.concurrency, bounds.LIMIT_CONCURRENCY)
         checks.check_number("interval_ns", self.interval_ns * max(1, self.units), bounds.LIMIT_PERIOD_S * 10**9)
         checks.check_count("around", len(self.around), bounds.LIMIT_CONCURRENCY)
-        check_numbers(units=self.units, around=max(self.around, default=0))
+        checks.check_number("period_ms", self.period_ms, bounds.LIMIT_PERIOD_S * 1000)
+        check_numbers(units=self.units, period_units=self.period_units, around=max(self.around, default=0))
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,6 +212,7 @@ def _serve(tables: Tables, queue: bytes, now: int, latest: Permit | None = None)
     if (ahead_ms := times.served_unix_ms - now) > limits.PERMIT_CLOCK_AHEAD_MS:
         granted_unix_us = min(times.granted_unix_us, now * 1000)
         times = times._replace(granted_unix_us=granted_unix_us, kept_until_unix_ms=times.kept_until_unix_ms - ahead_ms)
+        times = times._replace(recent=tuple((at_unix_ms - ahead_ms, units) for at_unix_ms, units in times.recent))
     for offer in (offers := rows.in_state(queue, PermitState.OFFERED, limits.RUNS_WOKEN_AT_ONCE)):
         if _has_lapsed(offer, now):
             _pass_over(tables, offer, now)
@@ -216,14 +222,13 @@ def _serve(tables: Tables, queue: bytes, now: int, latest: Permit | None = None)
         first = latest = _with_numbers_of(tables, waiters[0], latest or waiters[0])
         if first.concurrency and rows.count_given(queue) >= first.concurrency:
             break
-        free_unix_us = times.granted_unix_us + _cost_us(times.units, first) if first.interval_ns else 0
+        free_unix_us = _free_unix_us(times, first) if first.interval_ns else 0
         if free_unix_us > now * 1000 or tables.workflows.woken >= limits.RUNS_WOKEN_AT_ONCE:
             due.append(max(now, -(-free_unix_us // 1000)))
             break
         if first.interval_ns:
             was_due = free_unix_us >= max(first.since_unix_ms, now - _TIMER_DELAY_MS) * 1000
-            at_unix_us = free_unix_us if was_due else now * 1000
-            times = QueueTimes(queue, at_unix_us, first.units, (at_unix_us + _cost_us(first.units, first)) // 1000)
+            times = _after_grant(times, first, free_unix_us if was_due else now * 1000)
         due.append(_lapses_unix_ms(_wake(tables, first, PermitState.OFFERED, now)))
     if times.kept_until_unix_ms + limits.PERMIT_CLOCK_AHEAD_MS > now:  # The margin saves a busy limit that command.
         due.append(times.kept_until_unix_ms + limits.PERMIT_CLOCK_AHEAD_MS)
@@ -237,7 +242,7 @@ def _with_numbers_of(tables: Tables, waiter: Permit, latest: Permit) -> Permit:
     That only decides when it gets an offer. Its concurrency is never lowered, since it might then get none.
     """
     concurrency = latest.concurrency and waiter.concurrency and max(latest.concurrency, waiter.concurrency)
-    changed = waiter._replace(concurrency=concurrency, interval_ns=latest.interval_ns)
+    changed = waiter._replace(concurrency=concurrency, **{name: getattr(latest, name) for name in _RATE})
     run = tables.workflows.run_numbered(waiter.run) if changed != waiter else None
     if run is None or run.status is RunStatus.RUNNING:
         return waiter
@@ -271,6 +276,25 @@ def _wake(tables: Tables, permit: Permit, state: PermitState, now: int, *, since
     if (run := rows.run_numbered(permit.run)) is not None and run.status is RunStatus.WAITING:
         make_due(tables, run, now)
     return permit
+
+
+def _free_unix_us(times: QueueTimes, waiter: Permit) -> int:
+    """Return when the last grant has been paid for, and the last period has room for the units of a waiter."""
+    paid_unix_us, room = times.granted_unix_us + _cost_us(times.units, waiter), waiter.period_units - waiter.units
+    if waiter.units > 1:  # The spacing always leaves room for one unit.
+        for at_unix_ms, units in reversed(times.recent):
+            if (room := room - units) < 0:
+                return max(paid_unix_us, (at_unix_ms + waiter.period_ms) * 1000)
+    return paid_unix_us
+
+
+def _after_grant(times: QueueTimes, permit: Permit, at_unix_us: int) -> QueueTimes:
+    at_unix_ms, slice_ms = at_unix_us // 1000, permit.period_ms // _SLICES + 1
+    recent = [each for each in times.recent if each[0] + permit.period_ms > at_unix_ms]
+    earlier = recent.pop()[1] if recent and recent[-1][0] // slice_ms >= at_unix_ms // slice_ms else 0
+    recent.append((at_unix_ms, earlier + permit.units))
+    kept_until_unix_ms = at_unix_ms + max(permit.period_ms, _cost_us(permit.units, permit) // 1000)
+    return QueueTimes(times.queue, at_unix_us, permit.units, kept_until_unix_ms, recent=tuple(recent))
 
 
 def _cost_us(units: int, judged: Permit) -> int:
@@ -313,7 +337,8 @@ def _waiter(tables: Tables, command: AskPermit, queue: bytes, number: int) -> Pe
     )
 
 
-_AS_ASKED: Final = ("call", "limit", "key", "epoch", "concurrency", "interval_ns", "units", "around")
+_RATE: Final = ("interval_ns", "period_ms", "period_units")
+_AS_ASKED: Final = ("call", "limit", "key", "epoch", "concurrency", "units", "around", *_RATE)
 
 
 def _run_under(tables: Tables, target: Target, epoch: int) -> RunRecord | None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from tallystick_node.core.limits import PERMIT_CLOCK_AHEAD_MS
-from tallystick_node.core.types import Target
-from tallystick_node.core.workflows.permit_records import Permit, PermitState, QueueTimes
+from tallystick_node.core.types import MAIN, Target
+from tallystick_node.core.workflows.permit_records import Permit, PermitState, QueueTimes, Wanted
+from tallystick_node.core.workflows.records import RunStatus, WaitKind
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import SqliteConnection, Value
 
@@ -18,21 +20,30 @@ PERMIT_TABLES: Final = (
         namespace TEXT NOT NULL, agent TEXT NOT NULL, branch TEXT NOT NULL, call TEXT NOT NULL,
         name TEXT NOT NULL, key TEXT NOT NULL, run INTEGER NOT NULL, workflow TEXT NOT NULL, epoch INTEGER NOT NULL,
         concurrency INTEGER NOT NULL, interval_ns INTEGER NOT NULL, units INTEGER NOT NULL,
+        period_ms INTEGER NOT NULL, period_units INTEGER NOT NULL,
         outlasts_lease INTEGER NOT NULL, since_unix_ms INTEGER NOT NULL, around TEXT NOT NULL, awaited TEXT NOT NULL,
         sum INTEGER NOT NULL) STRICT""",
     "CREATE INDEX permits_in_queue ON permits (queue, state)",
     "CREATE INDEX permits_by_call ON permits (namespace, agent, branch, call)",
-    "CREATE INDEX permits_wanted ON permits (namespace, agent, branch, queue) WHERE state > 1",
+    "CREATE INDEX permits_wanted ON permits (namespace, agent, branch, queue, around) WHERE state > 1",
     "CREATE INDEX permits_nested ON permits (namespace, around) WHERE state = 3 AND around != ''",
     """CREATE TABLE permit_times (
         queue BLOB PRIMARY KEY, granted_unix_us INTEGER NOT NULL, units INTEGER NOT NULL,
         kept_until_unix_ms INTEGER NOT NULL, served_unix_ms INTEGER NOT NULL, due_unix_ms INTEGER NOT NULL,
-        sum INTEGER NOT NULL) STRICT, WITHOUT ROWID""",
+        recent TEXT NOT NULL, sum INTEGER NOT NULL) STRICT, WITHOUT ROWID""",
     "CREATE INDEX permit_times_due ON permit_times (due_unix_ms)",
     "CREATE INDEX permit_times_served ON permit_times (served_unix_ms)",
 )
 
 _AGENT: Final = "namespace = ? AND agent = ? AND branch = ?"
+_WANTED_BY_CALLS: Final = """SELECT DISTINCT queue, concurrency FROM permits INDEXED BY permits_nested
+    WHERE state = 3 AND around != '' AND namespace = ? AND instr(' ' || around || ' ', ?) AND around BETWEEN ? AND ?"""
+# If a waiter belongs to another run of the agent, the awaited run is queued behind that one.
+_WANTED_BY_RUNS: Final = f"""WITH RECURSIVE below(number) AS (SELECT value FROM json_each(?) UNION
+        SELECT CAST(name AS INTEGER) FROM below CROSS JOIN run_waits ON run = number AND kind = {WaitKind.RUN})
+    SELECT DISTINCT queue, concurrency FROM below CROSS JOIN runs USING (number)
+    CROSS JOIN permits INDEXED BY permits_wanted USING (namespace, agent)
+    WHERE status < {RunStatus.DONE} AND branch = ? AND state > 1 AND +state = 3"""  # noqa: S608 - it has only constants
 
 
 def subject_of(namespace: str, number: int) -> Target:
@@ -84,17 +95,11 @@ class SqlPermitTables:
         which = "AND state > 1 AND queue = ? AND around = ? ORDER BY number"
         return next(iter(self._of(target, "permits_wanted", which, queue, " ".join(map(str, around)))), None)
 
-    def waiters_of(self, target: Target, limit: int) -> Sequence[Permit]:
-        which = "AND state > 1 AND +state = 3 AND concurrency ORDER BY around = '', number LIMIT ?"
-        return self._of(target, "permits_wanted", which, limit)
-
-    def waiters_under(self, holder: Permit, limit: int) -> Sequence[Permit]:
-        which = "state = 3 AND around != '' AND namespace = ? AND concurrency AND instr(' ' || around || ' ', ?)"
-        query = f"INDEXED BY permits_nested WHERE {which} AND around BETWEEN ? AND ? ORDER BY around, number LIMIT ?"
-        found: list[Permit] = []
+    def wanted_under(self, holder: Permit) -> Sequence[Wanted]:
+        found = [*self._sql.rows(_WANTED_BY_RUNS, (json.dumps(holder.awaited), MAIN))] if holder.awaited else []
         for first in (holder.number, *holder.around):  # A waiter's list begins with the outermost one that was held.
-            found += self._permits(query, holder.namespace, f" {holder.number} ", str(first), f"{first}!", limit)
-        return found[:limit]
+            found += self._sql.rows(_WANTED_BY_CALLS, (holder.namespace, f" {holder.number} ", str(first), f"{first}!"))
+        return sorted({Wanted(queue, concurrency) for queue, concurrency in found if concurrency})
 
     def awaited_limit(self, target: Target) -> str:
         """Return the name of a limit at which an agent waits, or ""."""
@@ -141,7 +146,7 @@ class SqlPermitTables:
     def save_times(self, times: QueueTimes) -> None:
         existed = self.times(times.queue) is not None
         if times.due_unix_ms:
-            self._put("permit_times", times)
+            self._put("permit_times", (*times[:-1], json.dumps(times.recent)))
         elif existed:
             self._delete("permit_times", "queue = ?", times.queue)
         self.timed_queues += bool(times.due_unix_ms) - existed
@@ -176,7 +181,8 @@ class SqlPermitTables:
         ]
 
     def _times(self, which: str, *values: Value) -> list[QueueTimes]:
-        return [QueueTimes(*row) for row in self._select("permit_times", which, *values)] if self.timed_queues else []
+        rows = self._select("permit_times", which, *values) if self.timed_queues else []
+        return [QueueTimes._make([*row[:-1], tuple(map(tuple, json.loads(row[-1])))]) for row in rows]
 
     def _number(self, query: str, *values: Value) -> int:
         return int(self._sql.rows(query, values)[0][0])
