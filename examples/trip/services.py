@@ -33,9 +33,13 @@ class Service:
 
 
 class Services:
-    """The three services of a trip. Each answers after `delay_s`; without `knows_keys`, each call is a new booking."""
+    """The three services of a trip."""
 
-    def __init__(self, *, delay_s: float = 0.0, knows_keys: bool = True) -> None:
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self, *, delay_s: float = 0.0, knows_keys: bool = True) -> None:
+        """Forget all bookings. Each service answers after `delay_s`, and ignores keys unless `knows_keys` is set."""
         self.flight = Service("flight", delay_s=delay_s, knows_keys=knows_keys)
         self.hotel = Service("hotel", delay_s=delay_s, knows_keys=knows_keys)
         self.payment = Service("payment", delay_s=delay_s, knows_keys=knows_keys)
@@ -43,3 +47,6 @@ class Services:
     def counts(self) -> dict[str, int]:
         """Return the number of bookings at each service."""
         return {name: len(service.booked) for name, service in vars(self).items()}
+
+
+services = Services()

@@ -4,7 +4,7 @@ import pytest
 
 from examples.trip.agent import book_trip
 from examples.trip.checks import assert_booked_once
-from examples.trip.services import Services
+from examples.trip.services import services
 
 pytestmark = pytest.mark.xdist_group("real_nodes")  # with `pytest -n`, one process starts the cluster
 
@@ -15,11 +15,11 @@ def cluster(tallystick_async_shared_cluster):
 
 
 async def book_with(cluster, fault):
-    services = Services()
+    services.reset()
     services.hotel.during_next_call = fault
     async with cluster.connect(name="booker") as client:
-        await book_trip(client, services, "rome")
-        await assert_booked_once(client, services, "rome")
+        await book_trip(client, "rome")
+        await assert_booked_once(client, "rome")
 
 
 async def test_the_leader_is_killed(cluster):

@@ -6,16 +6,16 @@ import pytest
 
 from examples.trip.agent import book_trip
 from examples.trip.checks import assert_booked_once
-from examples.trip.services import Services
+from examples.trip.services import services
 from tallystick.testing import FailureFound, check_repeatable, faults, find, replay
 
 
 async def scenario(cluster, knows_keys=True):
-    services = Services(delay_s=1.0, knows_keys=knows_keys)
+    services.reset(delay_s=1.0, knows_keys=knows_keys)
     async with cluster.connect(timeout_s=2) as client, faults(cluster):
-        await book_trip(client, services, "rome")
+        await book_trip(client, "rome")
     async with cluster.connect() as client:
-        await assert_booked_once(client, services, "rome")
+        await assert_booked_once(client, "rome")
 
 
 def test_no_faults_make_it_book_twice():

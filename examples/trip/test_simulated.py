@@ -4,7 +4,7 @@ import asyncio
 
 from examples.trip.agent import book_trip
 from examples.trip.checks import assert_booked_once
-from examples.trip.services import Services
+from examples.trip.services import services
 from tallystick.testing import SimCluster
 
 
@@ -12,7 +12,8 @@ def book_with(fault):
     """Book a trip with this fault, which lasts ten seconds."""
 
     async def scenario(cluster):
-        services, has_begun = Services(delay_s=0.1), asyncio.Event()
+        services.reset(delay_s=0.1)
+        has_begun = asyncio.Event()
 
         async def begin():
             await fault(cluster)
@@ -20,12 +21,12 @@ def book_with(fault):
 
         services.hotel.during_next_call = begin
         async with cluster.connect(name="booker", timeout_s=2) as client:
-            booking = asyncio.create_task(book_trip(client, services, "rome"))
+            booking = asyncio.create_task(book_trip(client, "rome"))
             await has_begun.wait()
             await cluster.sleep(10)  # virtual time
             await repair(cluster)
             await booking
-            await assert_booked_once(client, services, "rome")
+            await assert_booked_once(client, "rome")
 
     with SimCluster(seed=1) as cluster:
         cluster.run(scenario)
@@ -84,7 +85,8 @@ def test_the_clock_of_the_leader_is_a_day_ahead():
 
 def test_a_second_agent_continues_after_a_lease_of_an_hour():
     async def scenario(cluster):
-        services, is_stuck = Services(), asyncio.Event()
+        services.reset()
+        is_stuck = asyncio.Event()
 
         async def vanish():
             await cluster.partition(["first"])
@@ -93,13 +95,13 @@ def test_a_second_agent_continues_after_a_lease_of_an_hour():
 
         services.hotel.during_next_call = vanish
         async with cluster.connect(name="first") as first, cluster.connect() as second:
-            stuck = asyncio.create_task(book_trip(first, services, "rome", ttl_s=3600))
+            stuck = asyncio.create_task(book_trip(first, "rome", ttl_s=3600))
             await is_stuck.wait()
             stuck.cancel()
             began = cluster.now
-            await book_trip(second, services, "rome")
+            await book_trip(second, "rome")
             assert cluster.now - began > 3500
-            await assert_booked_once(second, services, "rome")
+            await assert_booked_once(second, "rome")
 
     with SimCluster(seed=1) as cluster:
         cluster.run(scenario)
