@@ -111,8 +111,9 @@ def test_the_admins_of_a_node_stay_so_when_they_are_blocked_or_the_document_is_u
 
 
 def test_the_rule_sets_of_the_docs_are_valid():
-    page = (Path(__file__).parents[3] / "docs/operations/access.md").read_text(encoding="utf-8")
-    documents = re.findall(r'```json\n(\{"format".*?)```', page, re.DOTALL)
+    folder = Path(__file__).parents[3] / "docs/operations"
+    text = "".join((folder / name).read_text(encoding="utf-8") for name in ("access.md", "production.md"))
+    documents = re.findall(r'```json\n(\{"format".*?)```', text, re.DOTALL)
     assert [parse_rules(each.encode()).mode for each in documents] == [Mode.ENFORCE] * 3
 
 
