@@ -14,6 +14,10 @@ MESSAGE_CALLS: Final = 32
 """Calls from which a message is sent over TCP at once, so that the node works while the client makes further calls."""
 MAX_CALLS: Final = 4096
 """Calls waiting on one stream; further ones are separate gRPC calls."""
+RUN_WRITES: Final = 64
+"""Concurrent writes of steps and permits that a client sends at once."""
+STREAMS_WOKEN: Final = 32
+"""Waits that continue in one pass of the event loop."""
 IDLE_S: Final = 10.0
 """Time after which a stream without calls is closed, since a node serves a limited number of streams."""
 UNSUPPORTED_S: Final = 60.0

@@ -215,6 +215,9 @@ class _SharedStream:
             message, self._first = self._first or self._exchange.resume(self._id), None
             try:
                 if (data := await message) is not None:
+                    if len(self._exchange.streams) > limits.STREAMS_WOKEN:
+                        async with self._exchange.waking:
+                            await asyncio.sleep(0)
                     return self._deserialize(data)
             except grpc.aio.AioRpcError as error:
                 if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
@@ -388,6 +391,7 @@ class _CallExchange:
         waiting: the calls without an answer, and the streams that wait for a message, by id.
         streams: the ids of the open streams.
         after_streams: called once when the last of them is closed.
+        waking: spreads the streams' messages over passes of the event loop, since calls would time out in a long one.
         last_id: id of the newest call.
         outgoing: messages to send, oldest first.
 
@@ -400,6 +404,7 @@ class _CallExchange:
         self.waiting: dict[int, asyncio.Future[bytes | None]] = {}
         self.streams: dict[int, None] = {}
         self.after_streams: Callable[[], None] | None = None
+        self.waking = asyncio.Semaphore(limits.STREAMS_WOKEN)
         self.last_id = 0
         self.outgoing: deque[calls_pb2.CallsRequest] = deque()
         self._outgoing_bytes = 0

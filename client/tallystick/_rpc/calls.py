@@ -9,6 +9,7 @@ The retry policy is in `retry`, the choice of nodes in `endpoint`.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
@@ -20,10 +21,11 @@ from tallystick._model.convert import READS
 from tallystick._model.events import Event
 from tallystick._model.json import Key, check_text, key_text
 from tallystick._model.log import Consistency
+from tallystick._rpc.call_limits import RUN_WRITES
 from tallystick._rpc.cancellation import Background, cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint, Endpoints
 from tallystick._rpc.environment import Environment
-from tallystick._rpc.retry import Failure, OutageLog, Retry, failure_of
+from tallystick._rpc.retry import LEAST_ATTEMPT_S, Failure, OutageLog, Retry, failure_of, has_timed_out
 from tallystick._rpc.session import Session
 from tallystick._rpc.token import Token
 from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Refused, TallystickError, Unavailable
@@ -98,6 +100,7 @@ class Calls:
         """The event loop on which the connections were opened."""
         self._timeout_s = _positive(timeout_s)
         self._keys = 0
+        self._write_places, self._written_s = asyncio.Semaphore(RUN_WRITES), -math.inf
 
     @property
     def timeout_s(self) -> float:
@@ -134,6 +137,23 @@ class Calls:
         if self.before_write is not None:
             self.before_write(request)
         return await self._unary(method, request, self.retry(timeout_s, key), to_leader=to_leader, writes=True)
+
+    async def queue_write(self, method: Method[RequestT, AnswerT], request: RequestT, key: str = "") -> AnswerT:
+        """Send a write of a run in its turn. Its time limit begins again whenever an earlier one is answered.
+
+        Thousands at once would time out at the node and be repeated, with the renewal of their lease behind them.
+        """
+        self.use_loop()
+        queued_s = self.runtime.clock()
+        async with self._write_places:
+            left_s = max(queued_s, self._written_s) + self._timeout_s - self.runtime.clock()
+            try:
+                answer = await self.write(method, request, key=key, timeout_s=max(left_s, LEAST_ATTEMPT_S))
+            except Refused:
+                self._written_s = self.runtime.clock()
+                raise
+            self._written_s = self.runtime.clock()
+            return answer
 
     async def change(self, method: Method[RequestT, AnswerT], request: RequestT, retry: Retry) -> AnswerT:
         """Send a write without a key. Afterwards `retry.maybe_applied` says whether an attempt may have been applied.
@@ -226,6 +246,7 @@ class Calls:
 
     def _leave_loop(self) -> None:
         self.background, self.reconnecting, self.looking_for_workers = Background(), asyncio.Lock(), asyncio.Lock()
+        self._write_places = asyncio.Semaphore(RUN_WRITES)
         for endpoint in self.endpoints.all():
             endpoint.drop()
 
@@ -255,6 +276,7 @@ class Calls:
             return
         if not isinstance(error, Overloaded) or error.reason is Reason.DISK_FULL:  # else all nodes may be busy
             endpoint.failed(self.runtime.clock())
+            endpoint.is_silent |= has_timed_out(error)
             self.endpoints.forget_leader(endpoint)
         hint = error.metadata.get("leader_endpoint", "") if isinstance(error, NoLeader) else ""
         self.endpoints.learn_leader(hint)

@@ -153,6 +153,8 @@ class Endpoint:
         self.address = address
         self._token = token
         self.backoff_until_s = 0.0
+        self.is_silent = False
+        """Whether a call has timed out since the last answer."""
         self.replacement: tuple[float, Endpoint | None] = (0.0, None)
         """Until when its streams move to which node if it has no leader. None: the others have none either."""
         self.intercept: Callable[[grpc.aio.Channel], grpc.aio.Channel] | None = None
@@ -205,7 +207,7 @@ class Endpoint:
         """Reset the failures after an answer."""
         if self._token is not None:
             self._token.accepted()
-        self._failures = 0
+        self._failures, self.is_silent = 0, False
         self.backoff_until_s = 0.0
 
     def failed(self, now_s: float) -> None:
@@ -379,7 +381,7 @@ class Endpoints:
         if leader is not None:
             self._leader, self._leader_address = leader, address
             for endpoint in self._order:
-                if endpoint is not leader:
+                if endpoint is not leader or leader.is_silent:  # Only this client may have lost its link to the leader.
                     endpoint.move_waits_if_failing()
 
     def forget_leader(self, endpoint: Endpoint) -> None:

@@ -82,6 +82,11 @@ class Failure:
         return self.stops or not (self.has_other_token or isinstance(self.error, Unavailable | Undecided | Corrupt))
 
 
+def has_timed_out(error: TallystickError) -> bool:
+    """Return whether an attempt was sent and got no answer in time."""
+    return error.metadata.get("grpc_status") == "DEADLINE_EXCEEDED"
+
+
 def wait_s(attempt: int, rng: Random) -> float:
     """Return a random pause before the next attempt, in seconds; attempts count from 0."""
     return rng.uniform(0.0, min(MAX_S, INITIAL_S * 2 ** min(attempt, _DOUBLINGS)))

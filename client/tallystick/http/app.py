@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -97,6 +98,7 @@ class _Entrance:
     def __init__(self, app: ASGIApp, auth: Auth) -> None:
         self._app, self._auth = app, auth
         self._open_streams = 0
+        self._starting = asyncio.Semaphore(limits.STREAMS_STARTED)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -116,6 +118,8 @@ class _Entrance:
                 )
                 if stays_open:
                     stack.enter_context(self._counted())
+                    async with self._starting:  # Calls would time out during a pass in which thousands start.
+                        await asyncio.sleep(0)
             except problems.HANDLED as error:
                 await problems.response_to(error)(scope, receive, send)
                 return

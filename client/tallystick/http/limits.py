@@ -37,6 +37,9 @@ WAIT_S: Final = 300.0
 OPEN_STREAMS: Final = 10_000
 """Event streams and waits for runs that are open at once. Further ones are refused with 503."""
 
+STREAMS_STARTED: Final = 32
+"""Those that start in one pass of the event loop."""
+
 KEEPALIVE_S: Final = 15.0
 """Interval at which a stream sends a comment, so that proxies keep it open, and asks the host's function again."""
 
@@ -55,8 +58,11 @@ SHARED_WATCHES: Final = 16
 CATCH_UPS: Final = 32
 """Streams that read past events from a node at once. Others wait for their turn."""
 
-RUN_READS: Final = 256
-"""Reads of runs that one client makes at once. Thousands of waits may begin or end together."""
+RUN_READS: Final = 64
+"""Reads of runs that one client makes at once."""
+
+READ_ATTEMPTS: Final = 3
+"""Attempts at such a read in a burst."""
 
 USER_ID_CHARS: Final = 100
 """Characters of a user's encoded id in the names of her agents. A longer id is cut, and ends in a hash."""

@@ -3,21 +3,35 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
+from tallystick._rpc.retry import has_timed_out
+from tallystick.errors import Unavailable
 from tallystick.http import limits
+
+T = TypeVar("T")
 
 
 class ReadQueue:
-    """Admits `RUN_READS` blocks at a time. `answered` counts those that have ended without an error."""
+    """Admits `RUN_READS` reads at a time. `answered` counts those that have ended without an error."""
 
     def __init__(self) -> None:
         self.answered = 0
         self._places = asyncio.Semaphore(limits.RUN_READS)
 
-    async def __aenter__(self) -> None:
-        await self._places.acquire()
-
-    async def __aexit__(self, error_type: object, *_: object) -> None:
-        self._places.release()
-        if error_type is None:
-            self.answered += 1
+    async def run(self, read: Callable[[], Awaitable[T]]) -> T:
+        """Make a read in its turn. Repeat it if the node or this process may only have been too busy."""
+        attempts = 0
+        while True:
+            async with self._places:
+                answered, attempts = self.answered, attempts + 1
+                try:
+                    result = await read()
+                except Unavailable as error:
+                    is_busy = self.answered > answered or has_timed_out(error)
+                    if not is_busy or attempts == limits.READ_ATTEMPTS:
+                        raise
+                else:
+                    self.answered += 1
+                    return result

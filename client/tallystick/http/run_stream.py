@@ -23,6 +23,7 @@ from tallystick.http.auth import auth_of
 from tallystick.http.event_stream import END, Put, frame
 from tallystick.http.need import Reads
 from tallystick.http.store import Store
+from tallystick.runs.questions import Question
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.values import STATUSES, RunStatus, steps_name
 
@@ -75,11 +76,13 @@ class RunStream:
         if "status" in self._include and seq >= run.outputs and not STATUSES[run.status].has_ended:
             await self._report(put, "status", {"status": STATUSES[run.status].value})
 
+    async def _questions(self) -> list[Question]:
+        return [each async for each in self._store.client.questions(agent=self._agent) if not is_hold(each.id)]
+
     async def _follow_questions(self, put: Put) -> None:
         while await self._questions_changed.wait():
             self._questions_changed.clear()
-            async with self._store.run_reads:
-                asked = [each async for each in self._store.client.questions(agent=self._agent) if not is_hold(each.id)]
+            asked = await self._store.run_reads.run(self._questions)
             run = await self._store.run(self._agent, self._id)
             items = [
                 self._auth.redacted("questions", json_records.question(each))
@@ -98,8 +101,8 @@ class RunStream:
         if "status" in self._include:
             await self._report(put, "status", {"status": status.value})
             if status is RunStatus.FAILED:
-                async with self._store.run_reads:
-                    run = json_records.whole_run(await self._store.run_to_read(self._agent, self._id).info())
+                info = await self._store.run_reads.run(self._store.run_to_read(self._agent, self._id).info)
+                run = json_records.whole_run(info)
                 await self._report(put, "failure", {"error": self._auth.redacted("run", run)["error"]})
 
     async def _report(self, put: Put, name: str, record: Record) -> None:

@@ -116,8 +116,7 @@ async def read_run(
         finally:
             await cancel_all(tasks)
         await admit(request, need)
-    async with store.run_reads:
-        return answer(auth_of(request).redacted("run", json_records.whole_run(await handle.info())))
+    return answer(auth_of(request).redacted("run", json_records.whole_run(await store.run_reads.run(handle.info))))
 
 
 @router.post("/v1/agents/{agent}/runs/{run}/cancel", status_code=204)

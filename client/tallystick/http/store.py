@@ -86,8 +86,7 @@ class Store:
     async def run(self, agent: str, run_id: str) -> workflow_pb2.RunInfo:
         """Read a run without its arguments and result."""
         check_text(agent=agent, id=run_id)
-        async with self.run_reads:
-            return (await self._workflows.get(agent, run_id, is_brief=True)).run
+        return (await self.run_reads.run(lambda: self._workflows.get(agent, run_id, is_brief=True))).run
 
     async def open_runs(self, prefix: str) -> list[OpenRun]:
         """Return the runs of the agents with a prefix that have not ended, newest first."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager
 from functools import partial
 
 from tallystick._model import convert, json_records
@@ -38,7 +38,7 @@ class Watches:
     async def follow(self, agent: str, prefix: str, after: Revision | None, put: Put) -> None:
         """Put each event of an agent, or of those with a prefix, that follows a revision, until there is an error."""
         check_text(agent=agent, prefix=prefix)
-        cursor = Cursor(after or await self._revision())
+        cursor = Cursor(after or await self._reads.run(partial(current_revision, self._calls, self._namespace)))
         while True:
             with self._subscribed(agent, prefix) as (shared, subscription):
                 request = _request(self._namespace, agent, prefix)
@@ -49,20 +49,13 @@ class Watches:
 
     async def notify(self, prefix: str, changed: asyncio.Event) -> None:
         """Set `changed` as soon as no event of the agents with a prefix can be missed, and then at each event."""
-
-        async def put(data: bytes) -> None:
-            if b"\ndata: " in data:  # The other frames only move the cursor.
-                changed.set()
-
         while True:
-            revision = await self._revision()
-            changed.set()
-            with suppress(Compacted):
-                await self.follow("", prefix, revision, put)
-
-    async def _revision(self) -> Revision:
-        async with self._reads:
-            return await current_revision(self._calls, self._namespace)
+            with self._subscribed("", prefix) as (shared, subscription):
+                await shared.position()
+                changed.set()
+                while (item := await subscription.next()) is not None:
+                    if b"\ndata: " in item[1]:  # The other frames only move the cursor.
+                        changed.set()
 
     async def _catch_up(self, request: state_pb2.WatchRequest, cursor: Cursor, until: Revision, put: Put) -> None:
         """Put the events up to a revision. The node also checks the cursor and the right to read them."""

@@ -343,7 +343,7 @@ class Permits:
                 await asyncio.sleep(0 if self._calls.closed else _SEND_AGAIN_S)
 
     async def _write(self, method: Callable[[Endpoint], Any], request: Any) -> pb.PermitResponse:
-        answer: pb.PermitResponse = await self._calls.write(method, request, key="", timeout_s=None)
+        answer: pb.PermitResponse = await self._calls.queue_write(method, request)
         return answer
 
 

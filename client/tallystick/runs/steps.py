@@ -472,7 +472,10 @@ class StepRequests:
         begins = isinstance(request, step_pb2.BeginStepRequest | step_pb2.BeginTurnRequest)
 
         def send() -> Awaitable[AnswerT]:
-            sending = self.calls.write(method, request, key=key, timeout_s=timeout_s)
+            if self.fence.undecided_writes > 1 and timeout_s is None:  # A log's only write waits behind no other run.
+                sending = self.calls.queue_write(method, request, key)
+            else:
+                sending = self.calls.write(method, request, key=key, timeout_s=timeout_s)
             return sending if begins else self.calls.background.complete(sending, self.ref.agent)
 
         kept_seq, sent_writes = self.kept_state.seq, self.fence.sent_writes + 1

@@ -43,6 +43,8 @@ _LOG_EVERY_S: Final = 60.0
 _ALWAYS_SERVED: Final = ("/grpc.health.v1.Health/", "/tallystick.v1.ClusterService/", "/tallystick.v1.CallService/")
 """Health checks and calls about the node itself are never refused, so that a busy node does not seem to be down."""
 
+_RENEWALS: Final = ("/tallystick.v1.LeaseService/RenewLease", "/tallystick.v1.LeaseService/RenewLeases")
+
 _WORKFLOWS: Final = "/tallystick.v1.WorkflowService/"
 _OF_WORKERS: Final = frozenset(
     f"{_WORKFLOWS}{name}" for name in ("WatchWork", "WatchInbox", "WatchPause", "WatchValue")
@@ -128,6 +130,8 @@ class CallLimit(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # it is 
             in_flight: running calls of the same client, or None if unknown.
         """
         if self._calls < self._max_calls or method.startswith(_ALWAYS_SERVED):
+            return False
+        if method in _RENEWALS and self._calls < 3 * self._max_calls:  # A lost lease would repeat work, and add load.
             return False
         # A client is served up to its share even if others have used up the limit. So up to twice the limit can run.
         return in_flight is None or in_flight >= self._max_calls // max(1, self.clients)

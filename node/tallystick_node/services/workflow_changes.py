@@ -26,8 +26,8 @@ log = logging.getLogger(__name__)
 PROGRESS_S: Final = 5.0
 """A stream about workflows sends a message after this time at the latest, so that its client notices a lost node."""
 
-_WOKEN_AT_ONCE: Final = 100
-"""Streams that wake in one pass of the event loop, so that thousands of them don't delay heartbeats."""
+_WOKEN_AT_ONCE: Final = 32
+"""Streams that wake in one pass of the event loop, so that thousands of them delay no heartbeat or call."""
 _WORKERS_TOLD_FIRST: Final = 4
 _TELL_MORE_S: Final = 0.02
 """While a run stays queued, twice as many workers learn of it after each such pause."""

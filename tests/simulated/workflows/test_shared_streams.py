@@ -9,6 +9,7 @@ from contextlib import aclosing
 import pytest
 
 import tallystick
+from tallystick._rpc import call_limits
 from tallystick_node.api import call_dispatch, limits
 from tests.simulated.workflows.harness import has_happened, note, output_of, simulated
 
@@ -124,3 +125,29 @@ async def test_waits_and_pauses_leave_a_frozen_leader_with_the_calls(cluster, cl
                 assert await run.status() == "running"
             await run.cancel(force=True)
             assert (await reading)[-1] == ("end", "cancelled")
+
+
+@pytest.mark.slow
+@simulated(nodes=3)
+async def test_waits_leave_a_leader_that_only_their_client_cannot_reach(cluster, client):
+    async with cluster.connect(name="reader") as reader:
+        run = await reader.agent("a").start(count, 1)
+        reading = asyncio.ensure_future(output_of(run))
+        await asyncio.sleep(1)
+        await cluster.cut("reader", await cluster.leader())
+        async with asyncio.timeout(6):
+            await run.cancel(force=True)
+            assert await reading == [("end", "cancelled")]
+
+
+@pytest.mark.slow
+@simulated()
+async def test_waits_that_end_together_leave_room_for_other_work(cluster, client, monkeypatch):
+    monkeypatch.setattr(call_limits, "STREAMS_WOKEN", 2)
+    run = await client.agent("a").start(count, 1)
+    waits = [asyncio.ensure_future(run.result()) for _ in range(40)]
+    await asyncio.sleep(1)
+    async with client.worker(count):
+        ended, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        assert len(ended) < 10
+        assert await asyncio.gather(*waits) == [1] * 40
