@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 from langchain_core.tools import tool
 from langgraph.graph import END, START, StateGraph
-from langgraph.types import interrupt
+from langgraph.types import Command, Send, interrupt
 
 import tallystick
 from tallystick.runs.pitfalls import warn_once
@@ -41,6 +41,35 @@ def path(*names, is_cycle=False, **nodes):
 
 async def finish(_state):
     return END
+
+
+def undeclared(*names, sends=False):
+    """Return a path whose nodes name their successors only when they run."""
+
+    def node(name, after):
+        async def run(state):
+            update = await {"pay": pay, "review": review}.get(name, idle)(state)
+            return Command(update=update, goto=Send(after, state) if sends and after != END else after)
+
+        return run
+
+    builder = StateGraph(State).add_edge(START, names[0])
+    for name, after in pairwise([*names, END]):
+        builder.add_node(name, node(name, after))
+    return builder.compile()
+
+
+def parallel(after, name="pay"):
+    """Return a graph that pays after one or both of its parallel nodes."""
+    builder = StateGraph(State).add_node(idle).add_node(review).add_node(name, pay)
+    return builder.add_edge(START, "idle").add_edge(START, "review").add_edge(after, name).compile()
+
+
+def invoking(graph):
+    async def node(state):
+        return await graph.ainvoke(state)
+
+    return path("node", node=node)
 
 
 def approval(*names):
@@ -155,6 +184,52 @@ def test_a_question_about_another_tool_does_not_replace_a_rejection():
     refused(asking_about("refund"), asking_about("mail"), "tool/refund", answer={"decisions": [{"type": "reject"}]})
 
 
+@pytest.mark.parametrize("is_restored", [True, False])
+def test_another_interrupt_replaces_a_no_only_after_a_retry(is_restored):
+    def graph(text):
+        async def node():
+            return interrupt(text) and await charge(9)
+
+        return sequence(node)
+
+    async def scenario(_cluster, client):
+        deploy(graph("Pay?"))
+        async with client.worker(job):
+            run = await client.agent("ann").start(job)
+            await answer_next(client, run, lambda _: bool(deploy(graph("Send a mail?"))))
+            with pytest.raises(tallystick.Invalid, match="another interrupt"):
+                await run.result(timeout_s=60)
+            if is_restored:
+                deploy(graph("Pay?"))
+            await run.retry()
+            if not is_restored:
+                await answer_next(client, run, True)
+            await run.result(timeout_s=60)
+
+    simulate(scenario)
+    assert bool(world.bank) != is_restored
+
+
+def test_a_no_stops_a_task_whose_step_has_lost_its_interrupt():
+    @tallystick.step
+    async def may_pay():
+        return ask("Pay?")
+
+    async def node():
+        return await may_pay() and await charge(9)
+
+    def remove(_question):
+        nonlocal ask
+        ask = bool
+        return False
+
+    ask = interrupt
+    deploy(sequence(node))
+    with pytest.raises(tallystick.Invalid, match="no longer reaches"):
+        outcome(job, answers=[remove])
+    assert not world.bank
+
+
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("calls", [1, 200])
 def test_an_edit_cannot_change_the_tool(calls):
@@ -183,6 +258,35 @@ def test_an_edit_cannot_change_the_tool(calls):
 )
 def test_a_waiting_node_that_has_moved_is_reported_and_refused(old, new, error):
     assert "Invalid" in refused(old, new, error).problem
+    assert len(world.bank) == 1
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [
+        (undeclared("pay", "review"), undeclared("review", "pay"), "doesn't declare"),
+        (undeclared("review", "pay", sends=True), undeclared("pay", "review", sends=True), "doesn't declare"),
+        (invoking(path("pay", "review")), invoking(path("review", "pay")), "changed places with 'pay'"),
+        (parallel("idle"), parallel("idle", "renamed"), "'pay', which the graph no longer has"),
+        (parallel(["idle", "review"]), parallel(["review", "idle"]), "changed join"),
+    ],
+)
+def test_a_change_that_would_repeat_or_lose_a_payment_is_reported_and_refused(old, new, error):
+    assert "Invalid" in refused(old, new, error).problem
+    assert len(world.bank) == 1
+
+
+def test_a_node_may_be_added_between_undeclared_edges():
+    deploy(undeclared("review", "pay"))
+    outcome(job, answers=[lambda _: deploy(undeclared("review", "added", "pay")) or True])
+    assert len(world.bank) == 1
+
+
+def test_the_subgraph_of_a_tool_does_not_skip_its_waiting_node():
+    def graph(name):
+        return ordering(lambda: path(name, "pay", renamed=review).ainvoke({"log": []}))
+
+    refused(graph("review"), graph("renamed"), "a subgraph of task/n0 no longer has")
     assert len(world.bank) == 1
 
 

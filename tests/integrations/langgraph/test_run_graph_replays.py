@@ -111,6 +111,10 @@ def test_a_caught_error_stays_caught(decorator, way, attempts):
     assert (outcome(job, answers=[True]).result, world.begun["express"]) == ([way], attempts)
 
 
+def yes_to(value):
+    return lambda question: question.value == value
+
+
 def test_a_changed_interrupt_is_asked_again():
     async def offer():
         price = min(count("offer"), highest)
@@ -118,7 +122,7 @@ def test_a_changed_interrupt_is_asked_again():
 
     deploy(sequence(offer))
     highest = 2
-    assert outcome(job, answers=[lambda question: question.value] * 2).result == [[2, 2]]
+    assert outcome(job, answers=[yes_to(1), yes_to(2)]).result == [[2, True]]
     highest = 99
     with pytest.raises(tallystick.Invalid, match="another value each time"):
         outcome(job, answers=[True] * 3)
@@ -209,12 +213,10 @@ def test_an_answer_is_checked_again_after_a_later_question_and_beside_a_model(is
         price = world.begun["rise"]
         return [price, interrupt(price), interrupt("Sure?")]
 
-    def agree(question):
-        return question.value
-
     inner = sequence(offer)
     deploy(sequence(lambda: inner.ainvoke({"log": []})) if is_nested else inner)
-    assert "[1, 1, 'new']" in str(outcome(job, answers=[agree, lambda _: count("rise") and "old", agree, "new"]).result)
+    answers = [yes_to(0), lambda _: bool(count("rise")), yes_to(1), "new"]
+    assert "[1, True, 'new']" in str(outcome(job, answers=answers).result)
 
 
 def test_an_answer_is_checked_again_in_a_retry():
@@ -225,7 +227,7 @@ def test_an_answer_is_checked_again_in_a_retry():
         return [price, agreed]
 
     deploy(sequence(offer))
-    assert outcome(job, answers=[lambda question: question.value] * 2).result == [[1, 1]]
+    assert outcome(job, answers=[yes_to(0), yes_to(1)]).result == [[1, True]]
 
 
 @pytest.mark.long(keep=2)

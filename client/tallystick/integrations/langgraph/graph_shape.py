@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
+from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.constants import START
 from langgraph.graph.state import CompiledStateGraph
+from langgraph.types import Send
 
 Shape: TypeAlias = dict[str, dict[str, Any]]
-"""For `START` and each node, the `next` nodes to which its edges lead, and its `inner` shape if it is a subgraph."""
+"""For `START` and each node, its `next` nodes, the `joins` that it waits for, and the `inner` shape of its subgraph."""
+
+_DUE: Final = "branch:to:"
 
 
 def shape_of(graph: object) -> Shape:
@@ -17,19 +21,38 @@ def shape_of(graph: object) -> Shape:
         return {}
     builder = graph.builder
     ends = {name: set(node.ends or ()) for name, node in builder.nodes.items()} | {START: set[str]()}
-    joins = [(start, end) for starts, end in builder.waiting_edges for start in starts]
-    for start, end in (*builder.edges, *joins):
+    joins = sorted(builder.waiting_edges)
+    for start, end in (*builder.edges, *((start, end) for starts, end in joins for start in starts)):
         ends.get(start, set()).add(end)
     for name, own in ends.items():
         own.update(end for each in builder.branches.get(name, {}).values() for end in (each.ends or {}).values())
-    inner = {name: shape_of(node.runnable) for name, node in builder.nodes.items()}
-    return {name: {"next": sorted(own & ends.keys()), "inner": inner.get(name, {})} for name, own in ends.items()}
+    inner = {**{name: node.runnable for name, node in builder.nodes.items()}, **dict(graph.get_subgraphs())}
+    return {
+        name: {
+            "next": sorted(own & ends.keys()),
+            "joins": [list(starts) for starts, end in joins if end == name],
+            "inner": shape_of(inner.get(name)),
+        }
+        for name, own in ends.items()
+    }
+
+
+def due_nodes(found: CheckpointTuple | None) -> set[str]:
+    """Return the nodes at which a checkpoint continues, and those to which its finished tasks lead."""
+    if found is None:
+        return set()
+    values = [*found.checkpoint["channel_values"].items(), *(each[1:] for each in found.pending_writes or ())]
+    items = (each for _, value in values for each in (value if type(value) is list else [value]))
+    sent_to = {each.node for each in items if type(each) is Send}
+    return sent_to | {name.removeprefix(_DUE) for name, _ in values if name.startswith(_DUE)}
 
 
 def change_at(node: str, old: Shape, new: Shape) -> str:
     """Describe a change by which a turn that continues at a node would repeat or skip work, or return ""."""
-    if node not in old or node not in new or old == new:
+    if node not in old:
         return ""
+    if node not in new:
+        return "the graph no longer has"
     if bool(old[node]["inner"]) != bool(new[node]["inner"]):
         return "has moved into or out of a subgraph"
     was_after, is_after = _reached(old, node), _reached(new, node)
@@ -40,12 +63,23 @@ def change_at(node: str, old: Shape, new: Shape) -> str:
     for other in sorted((was_after & is_after) - {node}):  # In a cycle, each node comes after every other.
         if any(_precedes(old, a, b) and _precedes(new, b, a) for a, b in [(node, other), (other, node)]):
             return f"has changed places with {other!r}"
+    for end in sorted(is_after - {node}):  # A new join doesn't know which of its nodes have finished.
+        added = {each for join in new[end]["joins"] if join not in old.get(end, {}).get("joins", ()) for each in join}
+        if added and (missed := added - _reached(_cut_at(new, end), node)):
+            return f"leads to a changed join that could wait forever for {min(missed)!r}"
+    kept, has_undeclared = old.keys() & new.keys(), any(each.keys() - _reached(each, START) for each in (old, new))
+    if has_undeclared and any((_reached(old, each) ^ _reached(new, each)) & kept for each in kept):
+        return "may have changed places, since the graph has other edges now and doesn't declare them all"
     return ""
 
 
 def _precedes(shape: Shape, first: str, second: str) -> bool:
     """Return whether every way from the start to the second node passes the first."""
-    return second in _reached(shape, START) - _reached({**shape, first: {"next": []}}, START)
+    return second in _reached(shape, START) - _reached(_cut_at(shape, first), START)
+
+
+def _cut_at(shape: Shape, node: str) -> Shape:
+    return {**shape, node: {"next": []}}
 
 
 def _reached(shape: Shape, node: str) -> set[str]:

@@ -23,6 +23,7 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.outputs import LLMResult
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
+from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.constants import TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from pydantic_core import to_jsonable_python
@@ -36,6 +37,7 @@ from tallystick.integrations._moved_keys import check_first_key
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
+from tallystick.integrations.langgraph.graph_shape import due_nodes
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.notes import BEGUN, Note
@@ -52,7 +54,7 @@ _NS: Final = "langgraph_checkpoint_ns"
 _SETTLE_S: Final = 60.0
 """How long an error or interrupt waits for the work beside it."""
 _TASK_IDS: Final = re.compile(r":[^|]*")
-_LAST_INPUT: Final[ContextVar[object]] = ContextVar("tallystick_graph_input", default=None)
+_LAST_INPUT: Final[ContextVar[tuple[UUID, object] | None]] = ContextVar("tallystick_graph_input", default=None)
 _RUNNING: Final[ContextVar[GraphTasks | None]] = ContextVar("tallystick_graph_tasks", default=None)
 register_configure_hook(_RUNNING, inheritable=True)  # This reaches the calls that have their own callbacks.
 _FAILING: Final[ContextVar[_FailingStarts | None]] = ContextVar("tallystick_graph_failing", default=None)
@@ -126,6 +128,7 @@ class GraphTasks(BaseCallbackHandler):
         finished_with_tools: the ids of the finished tasks that have called a tool.
         interrupted: by the id of each interrupt, the innermost part that it has ended.
         answers: those that its tasks and tools must not skip.
+        due_subgraphs: the `ns` of each subgraph that has found due nodes, until it stores its next checkpoint.
         held_starts: what tasks have to await before they start.
         mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
     """
@@ -144,6 +147,8 @@ class GraphTasks(BaseCallbackHandler):
         self._arguments: dict[str, list[Start]] = {}
         """By the `ns` of a task, the arguments of its `@task` calls."""
         self.interrupted: Final[dict[str, Part]] = {}
+        self.due_subgraphs: Final[set[str]] = set()
+        self._continued: dict[UUID, tuple[str, Part]] = {}
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
         self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
         self._parts: dict[object, Part] = {}
@@ -197,12 +202,15 @@ class GraphTasks(BaseCallbackHandler):
             if runners and not self._execution.suspension.waits:
                 await asyncio.wait(runners, timeout=_SETTLE_S)
 
-    def check_input(self, ns: str, given: object) -> None:
+    def check_input(self, ns: str, found: CheckpointTuple | None, run_id: UUID, given: object) -> None:
         """Refuse to continue a subgraph with the input of another. LangGraph knows them only by their order."""
         if (task := self._parts.get(ns) or self._parts.get(ns.rpartition("|")[0])) is None:
             return
         self._check_order(task, start := Start(digest_of(["subgraph", task.ns]), ns, content_digest(given)))
         self._note_starts(start)
+        if due_nodes(found):
+            self.due_subgraphs.add(ns)
+            self._continued[run_id] = ns, task
 
     def check_arguments(self, given: object) -> None:
         """Do the same for a call of a `@task`, before its caller can get a stored result."""
@@ -262,7 +270,7 @@ class GraphTasks(BaseCallbackHandler):
 
     def on_chain_start(self, *args: Any, run_id: UUID, **event: Any) -> None:
         _serialized, inputs = args
-        _LAST_INPUT.set([event.get("name"), inputs])
+        _LAST_INPUT.set((run_id, [event.get("name"), inputs]))
         parent, outer = self._caller(event)
         if (metadata := event.get("metadata") or {}).get(_NS, parent.ns) == parent.ns:
             self._parts[run_id] = parent
@@ -352,6 +360,13 @@ class GraphTasks(BaseCallbackHandler):
                 raise refusal
 
     def on_chain_end(self, *_: Any, run_id: UUID, **_event: Any) -> None:
+        ns, task = self._continued.pop(run_id, ("", self._root))
+        if ns in self.due_subgraphs:  # A turn can't store the shape of every subgraph, such as a tool's.
+            task.refusal = Invalid(
+                f"a subgraph of {task.label} no longer has the node at which it has stopped. Deploy the earlier "
+                "graph and retry the run, or send the message again in a new run"
+            )
+            raise task.refusal
         self._check_end(run_id)
         self._end(run_id, None)
 
@@ -606,11 +621,11 @@ def check_task_call(*args: object, **kwargs: object) -> str:
     return ""
 
 
-def check_subgraph(ns: str) -> None:
+def check_subgraph(ns: str, found: CheckpointTuple | None) -> None:
     """Check the graph that has just started, as it reads its checkpoint. Only that read reveals its namespace."""
-    if (tasks := _RUNNING.get()) and (given := _LAST_INPUT.get()):
+    if (tasks := _RUNNING.get()) and (start := _LAST_INPUT.get()):
         _LAST_INPUT.set(None)
-        tasks.check_input(ns, given)
+        tasks.check_input(ns, found, *start)
 
 
 def _argument(value: object) -> object:

@@ -20,7 +20,7 @@ from langchain_core.runnables.config import merge_configs
 from langgraph.channels import LastValue
 from langgraph.errors import GraphRecursionError
 from langgraph.pregel import Pregel
-from langgraph.types import CachePolicy, Command, Interrupt, Send, StateSnapshot
+from langgraph.types import CachePolicy, Command, Interrupt, StateSnapshot
 from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
@@ -44,7 +44,7 @@ from tallystick.integrations._missed_answers import lost_answer_error
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
-from tallystick.integrations.langgraph.graph_shape import Shape, change_at, shape_of
+from tallystick.integrations.langgraph.graph_shape import Shape, change_at, due_nodes, shape_of
 from tallystick.integrations.langgraph.graph_tasks import (
     GraphTasks,
     HoldingStarts,
@@ -69,7 +69,6 @@ from tallystick.workflows.execution import Execution, execution_of
 _TURN: Final = "tallystick_turn"
 _OWNER: Final = "tallystick_owner"
 _TIMES_ASKED: Final = 3
-_DUE: Final = "branch:to:"
 _RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
 """The counts for `run_limit` in LangChain's middleware. LangGraph would forget them at each retry or question."""
 
@@ -176,6 +175,7 @@ class _Turn:
         if graph.cache is None:
             self._graph.cache_policy = CachePolicy(key_func=check_task_call)
         self._stored_tasks: set[str] = set()
+        self._due_subgraphs: set[str] = set()
         self._checkpoints = 0
         self._thread_id = self._start = self._owner = ""
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
@@ -283,13 +283,10 @@ class _Turn:
                     timed_out.clear()
                 due = []
                 continue
+            changed = [each for each in asked if each["key"] not in unused and each["task"] in needed]
+            await self._check_changed(changed, needed, answers)
             for each in asked:
-                if each["key"] not in unused:
-                    if (old := needed.get(each["task"])) and (
-                        dropped := Counter(old["tools"]) - Counter(each["tools"])
-                    ):
-                        raise lost_answer_error(f"tool/{min(dropped)}")
-                elif each["is_in_step"]:
+                if each["is_in_step"] and each["key"] in unused:
                     scope.run.replay.notes.add(BEGUN, digest_of(each["key"]), {})
             if not (due := [each["key"] for each in asked if each["key"] in unused]):
                 break
@@ -299,13 +296,34 @@ class _Turn:
             raise _breakpoint_error()
         return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked}
 
+    async def _check_changed(
+        self, asked: list[_Asked], needed: Mapping[str, _Asked], answers: Mapping[str, list[_Answer]]
+    ) -> None:
+        """Refuse new interrupts that would replace a no. Unchanged code can raise them too, so a retry asks them."""
+        notes, retries, is_refused = self._scope.run.replay.notes, self._execution.retries, False
+        for each in asked:
+            old, earlier = needed[each["task"]], answers[each["task"]]
+            if dropped := Counter(old["tools"]) - Counter(each["tools"]):
+                raise lost_answer_error(f"tool/{min(dropped)}")
+            # A new edge changes only the id, with which a key begins.
+            if not any(other["key"].endswith(each["key"].partition(":")[2]) for other, _ in earlier):
+                key = digest_of(["replaced", old["key"]])
+                note = notes.get(BEGUN, key) or notes.add(BEGUN, key, {"retries": retries})
+                is_refused |= note.value["retries"] == retries
+        if is_refused:
+            await self._flush()
+            raise Invalid(
+                "a task raises another interrupt than before, so it could ignore an answer that wasn't yes. Deploy "
+                "the earlier code before you retry the run, or it will drop that answer and ask the new question"
+            )
+
     def _is_needed(self, asked: _Asked, answer: object) -> bool:
         """A task may continue without a yes, and without an answer that one of its steps has got."""
         is_yes = answer == asked["schema"].get(YES_AND_NO, {}).get("yes", True)
         return not (is_yes or self._scope.run.replay.notes.get(BEGUN, digest_of(asked["key"])))
 
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
-        self._raised, self._origins = {}, {}
+        self._raised, self._origins, self._due_subgraphs = {}, {}, tasks.due_subgraphs
         own: RunnableConfig = {"metadata": {_TURN: self._name, _OWNER: self._owner}}
         config = merge_configs(
             self._config, self._at(), own, {"callbacks": [Settling(tasks), tasks, HoldingStarts(tasks)]}
@@ -372,6 +390,8 @@ class _Turn:
         """Store a task's output before its result. Return False if the run has left this worker."""
         run, over = self._scope.run, self._execution.suspension.over
         self._stored_tasks.add(task)
+        if not task:
+            self._due_subgraphs.discard(place.ns)
         if not task and self._stored_shape != self._shape:
             self._stored_shape = self._shape
             run.loop.call_soon_threadsafe(self._note_shape)
@@ -404,26 +424,22 @@ class _Turn:
         while found and found.parent_config and found.metadata.get("source") == "update":
             found = await self._saver.aget_tuple(found.parent_config)
         self._check_own(found.metadata if found else {})
-        await self._check_nodes(self._graph, self._at(), self._stored_shape)
+        await self._check_nodes(self._at(), self._stored_shape, self._shape)
         return True
 
-    async def _check_nodes(self, graph: Graph, config: RunnableConfig, old: Shape) -> None:
+    async def _check_nodes(self, config: RunnableConfig, old: Shape, new: Shape) -> None:
         """LangGraph would skip a due node that a deploy has removed, and follow new edges to finished nodes."""
-        found = await self._saver.aget_tuple(config)
-        values = found.checkpoint["channel_values"] if found else {}
-        due = {name.removeprefix(_DUE) for name in values if name.startswith(_DUE)}
-        due |= {each.node for value in values.values() if type(value) is list for each in value if type(each) is Send}
-        new = shape_of(graph)
+        due = set() if old == new else due_nodes(await self._saver.aget_tuple(config))
         for name in sorted(due):
-            if change := change_at(name, old, new) if name in graph.nodes else "the graph no longer has":
+            if change := change_at(name, old, new):
                 raise Invalid(
                     f"this turn has stopped at the node {name!r}, which {change}. Deploy the earlier graph "
                     "and retry the run, or send the message again in a new run"
                 )
-        if inner := {name: bound for name in due if isinstance(bound := graph.nodes[name].bound, Pregel)}:
+        if inner := {name for name in due & old.keys() if old[name]["inner"]}:
             for task in (await self._graph.aget_state(config)).tasks:
                 if task.name in inner and isinstance(task.state, dict):
-                    await self._check_nodes(inner[task.name], task.state, old.get(task.name, {}).get("inner", {}))
+                    await self._check_nodes(task.state, old[task.name]["inner"], new[task.name]["inner"])
 
     def _check_own(self, metadata: Mapping[str, object], *, may_be_edited: bool = False) -> None:
         if metadata.get(_TURN) != self._name and not (may_be_edited and metadata.get("source") == "update"):

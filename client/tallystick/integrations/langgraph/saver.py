@@ -52,6 +52,7 @@ from tallystick.integrations.langgraph.writes import TaskWrites
 
 Graph: TypeAlias = "Pregel[Any, Any, Any, Any]"
 
+AfterRead: TypeAlias = Callable[[str, CheckpointTuple | None], None]
 BeforeWrite: TypeAlias = Callable[[Place, str, Sequence[Interrupt], int], Awaitable[bool]]
 """Gets the task of a write, or "", with its interrupts and its number of answers. It returns whether to store it."""
 
@@ -66,7 +67,7 @@ class SaverParts(NamedTuple):
     in_flight: InFlight
     running_tasks: RunningTasks
     stored_values: Callable[[Client, Place, str], Awaitable[Sequence[object]]]
-    for_workflow: Callable[[BeforeWrite, Callable[[str], None], Mapping[str, int]], TallystickSaver]
+    for_workflow: Callable[[BeforeWrite, AfterRead, Mapping[str, int]], TallystickSaver]
 
 
 class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
@@ -106,7 +107,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         self._names = Names(prefix)
         self._asks = questions
         self._before_write: BeforeWrite | None = None
-        self._before_read: Callable[[str], None] = lambda _ns: None
+        self._after_read: AfterRead = lambda _ns, _found: None
         self._checked_answers: Mapping[str, int] | None = None
         self._cache = Cache()
         self._histories: Recent[deltas.Known] = Recent()
@@ -123,13 +124,11 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             Invalid: it has objects of a class that is not in `allowed_types`.
         """
         place = self._place(config)
-        self._before_read(place.ns)
         return self._loaded(place, config, self._connection.run(self._get(place, config, threading.get_ident())))
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Do the same as `get_tuple`."""
         place = self._place(config)
-        self._before_read(place.ns)
         return self._loaded(place, config, await self._connection.call(self._get(place, config, None)))
 
     def list(
@@ -415,7 +414,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         )
 
     def _for_workflow(
-        self, before_write: BeforeWrite, before_read: Callable[[str], None], checked_answers: Mapping[str, int]
+        self, before_write: BeforeWrite, after_read: AfterRead, checked_answers: Mapping[str, int]
     ) -> TallystickSaver:
         """Return a saver that shares everything with this one, but leaves the questions to a workflow.
 
@@ -424,7 +423,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         """
         saver = copy.copy(self)
         vars(saver).update(
-            _asks=False, _before_write=before_write, _before_read=before_read, _checked_answers=checked_answers
+            _asks=False, _before_write=before_write, _after_read=after_read, _checked_answers=checked_answers
         )
         return saver
 
@@ -482,6 +481,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
     def _loaded(self, place: Place, config: RunnableConfig, found: Found | None) -> CheckpointTuple | None:
         if found is None:
             self._begin(place, config, runs.Run(place.agent))
+            self._after_read(place.ns, None)
             return None
         run = runs.Run(place.agent, found.id, runs.keys_of(found.groups), found.id != found.newest, found.seq)
         self._begin(place, config, run)
@@ -495,6 +495,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
                 if name != RESUME or checked.get(task)
             ]
             loaded = loaded._replace(pending_writes=pending)
+        self._after_read(place.ns, loaded)
         return loaded._replace(config=config_of(place, parent_id(found.id, found.newest)))
 
     def _begin(self, place: Place, config: RunnableConfig, run: runs.Run) -> None:
