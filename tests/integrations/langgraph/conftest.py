@@ -6,6 +6,29 @@ import pytest
 
 from tallystick._rpc.calls import Calls
 from tallystick.integrations.langgraph import TallystickSaver, backlog
+from tallystick.runs.pitfalls import warn_once
+from tallystick.testing import LocalCluster
+
+
+@pytest.fixture(scope="session")
+def one_node():
+    with LocalCluster(1).sync() as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def cluster(request):
+    """A file that sets `NODES` gets a cluster of its own. The others share one node, which takes far less CPU."""
+    if nodes := getattr(request.module, "NODES", None):
+        with LocalCluster(nodes).sync() as running:
+            yield running
+    else:
+        yield request.getfixturevalue("one_node")
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_warnings():
+    warn_once.cache_clear()
 
 
 @pytest.fixture

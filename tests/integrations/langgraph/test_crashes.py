@@ -14,6 +14,7 @@ from tallystick.integrations.langgraph import TallystickSaver
 from tests.bench.savers import subjects
 from tests.integrations.langgraph.graphs import thread
 
+NODES = 3
 RESULT = "['order', 'plan', 'bill', 'pay', 'ship'] ['a', 'b']"
 
 
@@ -109,39 +110,3 @@ def test_one_changed_line_with_a_folder(tmp_path):
     with running(program) as second:
         lines = lines_until(second, RESULT)
     assert set(lines) <= {"a", "b", "ship", RESULT}  # the branches, if their writes were not stored yet
-
-
-PAYMENTS = """
-import asyncio, os, signal, sys
-from tallystick.integrations.langgraph import TallystickSaver, aonce
-from tests.integrations.langgraph.graphs import chain, thread
-
-class SlowSaver(TallystickSaver):
-    async def aput(self, *args):
-        await asyncio.sleep(0.1)
-        return await super().aput(*args)
-
-async def pay(state):
-    await aonce("pay", lambda: print("paid", flush=True))
-    if "die" in sys.argv:
-        os.kill(os.getpid(), signal.SIGKILL)
-    return {"log": ["paid"]}
-
-async def main():
-    graph = chain(SlowSaver(sys.argv[1], namespace=sys.argv[2]), first=lambda _: {}, inner=chain(None, pay=pay))
-    is_started = (await graph.aget_state(thread())).metadata
-    print(await graph.ainvoke(None if is_started else {"log": []}, thread()))
-
-asyncio.run(main())
-"""
-
-
-def test_an_effect_is_not_repeated_after_a_crash_right_behind_it(endpoints, namespace):
-    command = [sys.executable, "-c", PAYMENTS, endpoints, namespace]
-    root = Path(__file__).parents[3]
-    first, second = (
-        subprocess.run([*command, *more], cwd=root, stdout=subprocess.PIPE, text=True, timeout=120, check=False)
-        for more in (["die"], [])
-    )
-    assert (first.returncode, first.stdout) == (-9, "paid\n")
-    assert (second.returncode, second.stdout) == (0, "{'log': ['paid']}\n")

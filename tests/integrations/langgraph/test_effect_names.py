@@ -5,13 +5,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 import signal
-import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from importlib.metadata import version
-from pathlib import Path
 from typing import Annotated, TypedDict
 
 import pytest
@@ -29,6 +26,7 @@ from pydantic import SecretStr
 from tallystick import Conflict, Invalid
 from tallystick.integrations.langgraph import aonce, effect_calls, once
 from tallystick.integrations.langgraph.names import effects_agent
+from tests.integrations.langgraph.forks import run_program
 from tests.integrations.langgraph.graphs import Log, chain, everything, thread
 
 HAS_IDS = not version("langgraph-prebuilt").startswith("1.1.")
@@ -463,11 +461,9 @@ tools(TallystickSaver(sys.argv[1], namespace=sys.argv[2]), pay).invoke(asking(7,
 
 @needs_ids
 def test_the_second_tool_call_keeps_its_key_after_a_kill(endpoints, namespace, saver):
-    command = [sys.executable, "-c", PROGRAM, endpoints, namespace]
-    options = {"cwd": Path(__file__).parents[3], "stdout": subprocess.PIPE, "text": True, "timeout": 120}
-    killed = subprocess.run(command, check=False, **options)
-    assert killed.returncode == -signal.SIGKILL
-    order, (first, second) = Order(8, 7), killed.stdout.split()
+    code, output = run_program(PROGRAM, endpoints, namespace)
+    assert code == -signal.SIGKILL
+    order, (first, second) = Order(8, 7), output.split()
 
     def pay(invoice: int):
         return order.run(

@@ -14,6 +14,7 @@ from langgraph.types import Command, RetryPolicy, Send, interrupt
 from tallystick import Conflict, Happened, Invalid, Reason, Unavailable
 from tallystick.integrations.langgraph import aonce, checkpoints, effects, once
 from tallystick.integrations.langgraph.batches import Sender
+from tests.integrations.langgraph.forks import run_program
 from tests.integrations.langgraph.graphs import Log, chain, put, say, thread
 
 
@@ -179,3 +180,33 @@ def test_an_effect_needs_a_checkpoint_of_this_saver(saver, monkeypatch, count, c
     with pytest.raises((Unavailable, Invalid)):
         chain(saver, inner=chain(False, node=node)).invoke({"log": []}, thread())  # noqa: FBT003
     assert calls == []
+
+
+PAYMENTS = """
+import asyncio, os, signal, sys
+from tallystick.integrations.langgraph import TallystickSaver, aonce
+from tests.integrations.langgraph.graphs import chain, thread
+
+class SlowSaver(TallystickSaver):
+    async def aput(self, *args):
+        await asyncio.sleep(0.1)
+        return await super().aput(*args)
+
+async def pay(state):
+    await aonce("pay", lambda: print("paid", flush=True))
+    if "die" in sys.argv:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return {"log": ["paid"]}
+
+async def main():
+    graph = chain(SlowSaver(sys.argv[1], namespace=sys.argv[2]), first=lambda _: {}, inner=chain(None, pay=pay))
+    is_started = (await graph.aget_state(thread())).metadata
+    print(await graph.ainvoke(None if is_started else {"log": []}, thread()))
+
+asyncio.run(main())
+"""
+
+
+def test_an_effect_is_not_repeated_after_a_crash_right_behind_it(endpoints, namespace):
+    assert run_program(PAYMENTS, endpoints, namespace, "die") == (-9, "paid\n")
+    assert run_program(PAYMENTS, endpoints, namespace) == (0, "{'log': ['paid']}\n")

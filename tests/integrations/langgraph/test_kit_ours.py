@@ -6,6 +6,8 @@ import tallystick.sync
 from tallystick.testing.savers import Outcome, check_saver
 from tests.bench.savers import subjects
 
+NODES = 3
+
 
 @pytest.mark.long
 def test_a_folder(tmp_path):

@@ -22,7 +22,6 @@ import tallystick
 from tallystick._model.digests import digest_of
 from tallystick._model.question_names import YES_AND_NO
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
-from tallystick.runs.pitfalls import warn_once
 from tests.integrations import durable_scenario as shared
 from tests.integrations.durable_scenario import Message, shown_output, simulate, world
 from tests.integrations.langgraph.graphs import thread
@@ -371,7 +370,6 @@ async def without_adapter(agent):
 
 @pytest.mark.parametrize("has_checkpointer", [False, True])
 def test_a_payment_in_a_graph_with_checkpoints_warns_without_the_adapter(has_checkpointer, caplog):
-    warn_once.cache_clear()
     deploy(sequence(lambda: charge(9), checkpointer=InMemorySaver() if has_checkpointer else None))
     outcome(without_adapter)
 
@@ -461,7 +459,6 @@ def test_a_node_that_writes_to_another_agent_gets_a_warning_but_the_saver_does_n
         if writes:
             await tallystick.current_run().agent.client.agent("bob").update({"told": True})
 
-    warn_once.cache_clear()
     deploy(sequence(tell_bob))
     outcome(job)
     assert ("writes another agent" in caplog.text) == writes

@@ -9,7 +9,6 @@ from langgraph.graph import END, START, StateGraph
 from langgraph.types import Command, Send, interrupt
 
 import tallystick
-from tallystick.runs.pitfalls import warn_once
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.test_run_graph import State, answer_next, charge, deploy, job, outcome, sequence
 from tests.simulated.workflows.harness import has_status
@@ -146,7 +145,6 @@ def test_a_no_stops_a_tool_or_task_that_has_lost_its_own_question(graph):
 
 
 def test_a_tool_that_ends_without_its_no_warns(caplog):
-    warn_once.cache_clear()
     deploy(ordering(confirm))
     outcome(job, answers=[lambda _: bool(deploy(ordering(idle)))])
     assert "tool/order has ended without" in caplog.text
@@ -203,7 +201,7 @@ def test_another_interrupt_replaces_a_no_only_after_a_retry(is_restored):
                 deploy(graph("Pay?"))
             await run.retry()
             if not is_restored:
-                await answer_next(client, run, True)
+                await answer_next(client, run, answer=True)
             await run.result(timeout_s=60)
 
     simulate(scenario)

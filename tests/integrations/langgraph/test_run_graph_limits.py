@@ -11,7 +11,6 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
-from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import simulated
 from tests.wait import WITHIN_S, until
 
@@ -59,7 +58,7 @@ async def limited_turn(agent, node):
     return [each.text for each in state["messages"]]
 
 
-async def test_the_calls_of_a_graph_wait_for_permits(tmp_path):
+async def test_the_calls_of_a_graph_wait_for_permits(endpoints, namespace):
     async def all_wait():
         return [each.is_held async for each in client.permits()] == [True] + [False] * len(nodes)
 
@@ -69,7 +68,7 @@ async def test_the_calls_of_a_graph_wait_for_permits(tmp_path):
             await until(all_wait)
 
     is_held, nodes = asyncio.Event(), ("awaits", "uses_tool", "uses_sdk", "on_thread")
-    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client, client.worker(limited_turn):
+    async with tallystick.connect(endpoints, namespace=namespace, timeout_s=60) as client, client.worker(limited_turn):
         holder = asyncio.create_task(client.agent("holder").run(hold))
         await is_held.wait()
         runs = [await client.agent(node).start(limited_turn, node) for node in nodes]
@@ -79,9 +78,8 @@ async def test_the_calls_of_a_graph_wait_for_permits(tmp_path):
             await client.agent("blocking").run(limited_turn, "blocks_loop")
 
 
-async def test_a_limit_that_no_model_call_has_used_gets_a_warning(tmp_path, caplog):
-    warn_once.cache_clear()
-    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
+async def test_a_limit_that_no_model_call_has_used_gets_a_warning(endpoints, namespace, caplog):
+    async with tallystick.connect(endpoints, namespace=namespace, timeout_s=60) as client:
         for node, warnings in ("awaits", 0), ("uses_tool", 1):
             await client.agent(node).run(limited_turn, node)
             assert caplog.text.count("without calling a LangChain model") == warnings

@@ -21,7 +21,6 @@ from langgraph.types import RetryPolicy, interrupt
 
 import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
-from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import has_status
 from tests.wait import WITHIN_S, until
 
@@ -94,7 +93,6 @@ async def ann(endpoints, namespace):
     DEPLOYED.clear()
     EVENTS.clear()
     MAY_BOOK.clear()
-    warn_once.cache_clear()
     async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(mishap):
         yield client.agent("ann")
 

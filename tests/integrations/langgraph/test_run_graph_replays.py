@@ -11,7 +11,6 @@ from langgraph.types import RetryPolicy, interrupt
 
 import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, aonce, run_graph
-from tallystick.runs.pitfalls import warn_once
 from tests.integrations.durable_scenario import INPUT_TOKENS, pay, simulate, world
 from tests.integrations.langgraph.test_run_graph import Model, answer_next, charge, deploy, job, outcome, sequence
 from tests.integrations.loop_checks import ENDINGS, check_blocking_tool, execute
@@ -65,7 +64,6 @@ def test_overlapping_chains_of_tasks_warn(is_wrapped, caplog):
         await wait(seconds)
         await wait(seconds)
 
-    warn_once.cache_clear()
     deploy(sequence(lambda: asyncio.gather(*map(task(chain) if is_wrapped else chain, [1, 3]))))
     outcome(job)
     assert ("match their results" in caplog.text) != is_wrapped
@@ -285,7 +283,6 @@ def test_a_loop_of_tasks_may_change_its_argument_but_is_refused_in_a_subgraph(ca
             items.append(await length(items))
         return interrupt("Go on?") and items
 
-    warn_once.cache_clear()
     deploy(inner := sequence(grow))
     assert outcome(job, answers=[True]).result == [[0, 1, 2]]
     assert "another input" not in caplog.text

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import subprocess
-import sys
 from importlib.metadata import version
-from pathlib import Path
 
 import pytest
 from langgraph.func import entrypoint, task
@@ -15,6 +12,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 
 from tallystick.integrations.langgraph import backlog
+from tests.integrations.langgraph.forks import run_program
 from tests.integrations.langgraph.graphs import Log, chain, say, thread
 from tests.integrations.langgraph.test_batches import KINDS, invoke
 
@@ -128,9 +126,7 @@ else:
 @pytest.mark.parametrize("kind", ["blocking", "async"])
 @pytest.mark.parametrize(("moment", "paid"), [("input", "paid later"), ("node", "paid"), ("subgraph", "paid")])
 def test_an_acknowledged_call_survives_a_kill(endpoints, namespace, saver, kind, moment, paid):
-    command = [sys.executable, "-c", PROGRAM, endpoints, namespace, kind, moment]
-    killed = subprocess.run(command, cwd=Path(__file__).parents[3], timeout=120, check=False)
-    assert killed.returncode == -signal.SIGKILL
+    assert run_program(PROGRAM, endpoints, namespace, kind, moment) == (-signal.SIGKILL, "")
     stored = [write[1:] for each in saver.list(thread()) for write in each.pending_writes]
     assert (("log", ["paid"]) in stored) == (moment != "input")
     if moment == "subgraph" and version("langgraph").startswith("1.2."):

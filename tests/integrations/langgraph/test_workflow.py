@@ -6,6 +6,8 @@ from tests.integrations.langgraph.graphs import thread
 from tests.support.example_workers import ModelServer, Programs, process_of
 from tests.wait import until_sync
 
+NODES = 3
+
 
 def test_another_worker_continues_the_thread(cluster, endpoints, namespace, blocking_client, saver, tmp_path):
     with ModelServer() as server, Programs(tmp_path, endpoints, namespace, server) as programs:

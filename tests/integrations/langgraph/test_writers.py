@@ -12,6 +12,8 @@ from tallystick import Conflict
 from tallystick.integrations.langgraph import history
 from tests.integrations.langgraph.graphs import chain, checkpoint_of, everything, put, say, thread, values_of
 
+NODES = 3
+
 
 @pytest.mark.parametrize("durability", ["sync", "async", "exit"])
 @pytest.mark.parametrize("is_new", [True, False])
