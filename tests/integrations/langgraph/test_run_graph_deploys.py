@@ -288,6 +288,20 @@ def test_the_subgraph_of_a_tool_does_not_skip_its_waiting_node():
     assert len(world.bank) == 1
 
 
+def test_a_finished_subgraph_with_sends_and_a_deferred_node_is_not_refused():
+    inner = StateGraph(State).add_node(pay).add_node(idle, defer=True).add_edge("pay", "idle")
+
+    async def send(state):
+        return [Send("pay", state)]
+
+    async def node(state):
+        return await review(await graph.ainvoke(state))
+
+    graph = inner.add_conditional_edges(START, send).compile()
+    deploy(path("node", node=node))
+    assert (outcome(job, answers=["a"]).result, len(world.bank)) == (["a"], 1)
+
+
 def test_the_nodes_that_are_still_to_come_may_change_places():
     deploy(path("review", "again", "pay", again=review))
     new = path("review", "added", "pay", "again", again=review)

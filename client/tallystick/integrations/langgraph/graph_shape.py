@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, TypeAlias
 
 from langgraph.checkpoint.base import CheckpointTuple
+from langgraph.checkpoint.serde.types import TASKS
 from langgraph.constants import START
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.types import Send
@@ -42,7 +43,7 @@ def due_nodes(found: CheckpointTuple | None) -> set[str]:
     if found is None:
         return set()
     values = [*found.checkpoint["channel_values"].items(), *(each[1:] for each in found.pending_writes or ())]
-    items = (each for _, value in values for each in (value if type(value) is list else [value]))
+    items = (each for name, value in values if name == TASKS for each in (value if type(value) is list else [value]))
     sent_to = {each.node for each in items if type(each) is Send}
     return sent_to | {name.removeprefix(_DUE) for name, _ in values if name.startswith(_DUE)}
 
