@@ -194,7 +194,7 @@ class LoopChecks:
         [
             (["Pay?"], [], False, 1),
             (["Pay?"], [pay_now], True, 0),
-            (["Pay?"], ["Pay now?", "Sure?", pay_now], False, 0),
+            (["Pay?"], ["Pay now?", "Sure?", pay_now], False, 1),
             ([pay_now, pay_in_step, "Pay?"], [pay_now, pay_in_step, "Pay?", pay_in_step], False, 0),
         ],
     )

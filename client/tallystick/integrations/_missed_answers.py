@@ -65,7 +65,7 @@ class MissedAnswers:
         """Take a call in a tool or task, or in one of its steps. Return an error if it passes over a due answer."""
         scope, label, name = action.scope, action.label, action.name
         if label == ASK:
-            self._note_question(owner, action)
+            self._note_question(owner, caller, action)
         is_effect = action.uses_key or name.startswith(ONCE) or label.startswith("tool/")
         is_new = name == scope.inside or not self._run.replay.stored.get(name)
         skips_question = self._goes_past(owner.id, scope.id, action) and is_effect and is_new
@@ -87,12 +87,14 @@ class MissedAnswers:
         due = self._due[owner].copy().values()
         return any(len(names) > before[place].get(action.label, 0) for before in due if place in before)
 
-    def _note_question(self, owner: Scope, action: Action) -> None:
+    def _note_question(self, owner: Scope, caller: str, action: Action) -> None:
         due, notes, steps = self._due[owner.id], self._notes, action.scope.chain[len(owner.chain) :]
         if due.pop(action.name, None):
             notes.withdraw(filter(None, [notes.get(BEGUN, digest_of(["missed", action.name]))]))
         elif not notes.get(BEGUN, key := digest_of([ASK, action.name])):
-            due.pop(replaced := next(iter(due), ""), None)  # It may only have another text.
+            if due.pop(replaced := next(iter(due), ""), None):  # It may only have another text.
+                warn_once(text := f"{caller} asks another question than before. Check if it has ignored a no")
+                notes.add_warning(key, text)
             value = {
                 "asked_in": self._step.id,
                 "owner": owner.id,

@@ -150,6 +150,13 @@ def test_a_tool_that_ends_without_its_no_warns(caplog):
     assert "tool/order has ended without" in caplog.text
 
 
+def test_a_tool_that_asks_something_else_after_a_no_warns(caplog):
+    deploy(ordering(confirm))
+    new = ordering(lambda: tallystick.current_run().agent.ask("Send a mail?"))
+    outcome(job, answers=[lambda _: bool(deploy(new)), True])
+    assert "tool/order asks another question" in caplog.text
+
+
 def test_a_node_may_be_added_to_a_cycle():
     deploy(path("pay", "review", is_cycle=True))
     outcome(job, answers=[lambda _: deploy(path("pay", "review", "added", is_cycle=True)) or True])
