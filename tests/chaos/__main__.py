@@ -15,9 +15,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from tests.bench.machine import describe
 from tests.chaos import report
 from tests.chaos.run import Chaos
-from tests.cluster.harness.recorded_page import write_section
+from tests.cluster.harness.recorded_page import write_table
 from tests.plugins import transports
 
 _SAY_EVERY_S: Final = 10.0
@@ -53,6 +54,10 @@ def _run(folder: Path, arguments: argparse.Namespace) -> int:
     if arguments.out is not None:
         documents = {name: report.document(figures) for name, figures in found.items()}
         arguments.out.write_text(json.dumps(documents, indent=2) + "\n")
+    if arguments.write:
+        tables = [report.rows(figures) for figures in found.values()]
+        rows = [(title, *(table.get(title, "") for table in tables)) for title in tables[0]]
+        write_table("chaos", describe(folder), [("figure", *(f"{name} paths" for name in found)), *rows])
     return 0 if all(figures.is_clean for figures in found.values()) else 1
 
 
@@ -72,8 +77,6 @@ def _run_on(name: str, folder: Path, arguments: argparse.Namespace, duration_s: 
     figures = asyncio.run(chaos.run())
     table = report.rows(figures)
     print(f"On the {name} paths:\n{report.text(figures, table)}\n", flush=True)
-    if arguments.write:
-        write_section(f"chaos on {name} paths", table, folder)
     return figures
 
 

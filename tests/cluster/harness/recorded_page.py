@@ -23,19 +23,22 @@ def write_table(name: str, machine: Mapping[str, str], lines: Sequence[Sequence[
     head, *rows = lines
     table = "\n".join("| " + " | ".join(cells) + " |" for cells in (head, ["---"] * len(head), *rows))
     page = PAGE.read_text(encoding="utf-8")
-    text = f"\n{table}\n\n{textwrap.fill(_measured_on(machine, page), 120, break_on_hyphens=False)}\n"
+    note = textwrap.fill(_measured_on(machine, page), 120, break_on_hyphens=False)
+    text = f"\n{table}\n\n{note}".rstrip() + "\n"
     PAGE.write_text(replaced(page, name, text), encoding="utf-8")
 
 
 def _measured_on(machine: Mapping[str, str], page: str) -> str:
-    """Names the versions, and the machine unless the page's introduction already does."""
+    """Names the other systems, and the version and the machine unless the page's introduction already does."""
     version = machine["versions"].partition(",")[0].capitalize()
     where = f"{machine['Python']}, with {machine['CPU']}, {machine['memory']} of memory and {machine['file system']}."
     introduction = " ".join(page.partition("\n## ")[0].split())
-    sentence = f"These figures are for {version}." if where in introduction else f"{version} was measured on {where}"
+    sentence = f"{version} was measured on {where}"
+    if sentence in introduction:
+        sentence = ""
     listed = (each for title in _LIBRARIES if title in machine for each in machine[title].split(", "))
     others = ", ".join(each for each in listed if not each.startswith("Tallystick"))
-    return f"{sentence} The run also used {others}." if others else sentence
+    return f"{sentence} The run also used {others}.".lstrip() if others else sentence
 
 
 def replaced(page: str, name: str, text: str) -> str:
