@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-transports-quick test-under-load test-long test-console test-console-quick test-http bench-http console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto docs check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-console-quick test-http bench-http console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto docs check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -48,17 +48,13 @@ test-slow: setup   ## what `test-all` has beyond `test`
 	$(BIN)/python -m pytest -m 'slow and not long'
 
 # All other tests with real nodes run only on the default transports (tests/plugins/transports.py).
-ON_ALL_TRANSPORTS := smoke/test_failover.py access/test_access_guard.py
-ON_STREAM_TRANSPORT := $(ON_ALL_TRANSPORTS) agents/test_bad_input.py agents/test_reads.py operations/test_rolling_restart.py
+ON_STREAM_TRANSPORT := smoke/test_failover.py access/test_access_guard.py agents/test_bad_input.py agents/test_reads.py \
+	operations/test_rolling_restart.py
 ON_OLD_TRANSPORTS := $(ON_STREAM_TRANSPORT) smoke/test_context_board.py access/test_tls.py agents/test_watch.py \
 	faults/test_durability.py operations/test_members.py
 test-transports: setup   ## some tests with real nodes again, on the older transports
 	TEST_TRANSPORTS=old $(BIN)/python -m pytest -m '' $(addprefix tests/cluster/,$(ON_OLD_TRANSPORTS))
 	TEST_TRANSPORTS=stream $(BIN)/python -m pytest -m '' $(addprefix tests/cluster/,$(ON_STREAM_TRANSPORT))
-
-test-transports-quick: setup   ## only failover and the access guard on the older transports
-	TEST_TRANSPORTS=old $(BIN)/python -m pytest -n 2 $(addprefix tests/cluster/,$(ON_ALL_TRANSPORTS))
-	TEST_TRANSPORTS=stream $(BIN)/python -m pytest -n 2 $(addprefix tests/cluster/,$(ON_ALL_TRANSPORTS))
 
 test-under-load: setup   ## the tests with real nodes ROUNDS times, while every core is busy; or ONLY=path
 	$(BIN)/python -m tests.under_load $(or $(ROUNDS),3) $(or $(ONLY),tests/cluster tests/chaos tests/power)

@@ -80,7 +80,8 @@ def passes(name, versions, pytest_arguments, *, types):
     cache = python.parent.parent / "cache"
     environment = {key: value for key, value in os.environ.items() if key != "PYTHONDONTWRITEBYTECODE"}
     options = {"cwd": ROOT, "env": environment, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    pytest = ["pytest", "-n0", "-o", f"cache_dir={cache}/pytest", HERE / name, *pytest_arguments]
+    workers = "-n2" if name == LONGEST else "-n0"
+    pytest = ["pytest", workers, "-o", f"cache_dir={cache}/pytest", HERE / name, *pytest_arguments]
     done = [subprocess.run([python, "-m", *pytest], check=False, **options)]
     if types and versions != "oldest":
         mypy = ["mypy", "--config-file", HERE / "mypy.ini", "--cache-dir", MYPY_CACHE, *settings(name)["typed"]]

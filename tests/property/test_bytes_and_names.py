@@ -38,7 +38,7 @@ def test_values_come_back_as_they_were(value):
     assert same(decode(encode(value)), value)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(VALUES)
 def test_an_older_client_and_an_editor_keep_bytes(value):
     assert same(decode(orjson.dumps(orjson.loads(encode(value)))), value)

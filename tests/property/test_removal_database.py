@@ -113,8 +113,7 @@ def heads(database):
     return [(log, database.reads.read_state(log.target, Head())) for log in logs_of(database)]
 
 
-@pytest.mark.long(keep=1)
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_databases_agree_and_copies_equal_their_sources(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(snapshots, "_MIN_MUTATIONS", 4)

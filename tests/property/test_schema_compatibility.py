@@ -142,6 +142,7 @@ def test_what_is_shown_holds(seed: int) -> None:
         assert not old.is_valid(drawn) or new.is_valid(drawn), (documents, drawn)
 
 
+@pytest.mark.long
 @given(st.integers(0, 2**32))
 @SETTINGS
 def test_what_tells_why_a_value_is_not_valid_allows_the_same(seed: int) -> None:

@@ -88,7 +88,7 @@ def test_a_stale_page_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     assert generate_docs.stale() == ["reference/api/gone.md", "reference/limits.md"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_generated_pages_hold_every_row() -> None:
     pages = generate_docs.render()
     assert set(REASONS) == set(Reason)
@@ -98,7 +98,7 @@ def test_generated_pages_hold_every_row() -> None:
     assert all(f"| `{name}` |" in of_workflows for name in ("RUN_CALLS", "EVENT_BYTES", "MAX_RECOVERIES", "WAITING_S"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_each_limit_is_on_one_of_the_two_pages() -> None:
     pages = generate_limits.render()
     public, internal = pages["reference/limits.md"], pages["reference/internal-limits.md"]

@@ -58,7 +58,7 @@ def test_a_test_with_processes_gets_a_second_run_and_is_named(tmp_path):
     assert output.index("assert has_been_tried") < output.index("get a second run")
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("files", "options"),
     [
@@ -105,6 +105,7 @@ def test_of_the_tests_with_processes_only_the_smoke_set_is_quick(tmp_path):
     assert code == 0 and "2 passed, 1 deselected" in output
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("tier", "expected"),
     [("not slow and not long", [1]), ("slow and not long", [4, 7]), ("long", [0, 2, 3, 5, 6, 8, 9])],

@@ -14,6 +14,7 @@ from tallystick_node.web.server import _actor, _ssl
 from tests.unit.client.rpc.test_tls import self_signed
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("names", "actor"), [(["ann.client.tallystick"], "ann"), ([], "test")])
 async def test_the_san_counts_then_the_cn_and_never_the_query(tmp_path: Path, names: list[str], actor: str) -> None:

@@ -56,6 +56,7 @@ async def cluster(running: WebCluster) -> WebCluster:
     return running
 
 
+@pytest.mark.long
 async def test_stock_clients_on_two_nodes_make_one_document(cluster: WebCluster) -> None:
     async with YjsClient() as ada, YjsClient() as bob:
         assert (await ada.open(cluster.url("a"), "plan", actor="ada"))["synced"]

@@ -138,6 +138,7 @@ async def test_a_lost_cluster_comes_back_as_version_0_1_documented_it(tmp_path: 
             assert (await anew.agent("x").read()).state == {"n": 3}
 
 
+@pytest.mark.long
 async def test_a_lost_node_is_replaced_as_the_page_says(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, cluster.connect() as client:
         reader = Reader(_endpoints(cluster), tmp_path)

@@ -84,6 +84,7 @@ async def line_of(process: asyncio.subprocess.Process) -> str:
 # The demonstration.
 
 
+@pytest.mark.long
 async def test_demo_survives_both_kills(source: Path, tmp_path: Path) -> None:
     temporary = tmp_path / "tmp"
     temporary.mkdir()

@@ -91,6 +91,7 @@ async def _check_stops_while_waiting(cluster):
     assert await cluster.stop("a") == 0
 
 
+@pytest.mark.long
 async def test_an_erased_subject_cannot_be_read_from_an_older_backup(tmp_path):
     folder, backup, address = tmp_path / "subject-keys", tmp_path / "backup", new_secret()
     async with Cluster(tmp_path / "first", node_ids="a", contexts=False) as cluster:

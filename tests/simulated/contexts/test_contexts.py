@@ -200,6 +200,7 @@ def delete_apart(seed: int, digests_apart: int) -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_partition_that_only_deletes_is_noticed(seed: int) -> None:
@@ -277,7 +278,7 @@ def test_a_worker_dies_alone_and_another_takes_its_place() -> None:
         cluster.run(scenario)
 
 
-@pytest.mark.long(keep=4)
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("loss", ["rot", "lose"])

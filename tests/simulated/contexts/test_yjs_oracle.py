@@ -62,8 +62,7 @@ async def shown(cluster: SimCluster, node_id: str) -> dict[str, object]:
         return {name: content.get(name, {"map": {}, "list": [], "text": ""}[name]) for name in ROOTS}
 
 
-@pytest.mark.long(keep=1)
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_yjs_makes_the_same_of_a_simulation(seed: int) -> None:
     install_yjs()

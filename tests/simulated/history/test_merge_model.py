@@ -146,7 +146,7 @@ class Walk:
         assert (await self.agent(branch).read()).state == self._model.state(branch), self.trace
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("undoes", [False, True])
@@ -160,6 +160,7 @@ def test_each_branch_has_the_changes_that_it_merged(seed: int, undoes: bool) -> 
         cluster.run(scenario)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("earlier", ["undone", "set"])
 @pytest.mark.parametrize("by", [1, 5])

@@ -31,13 +31,8 @@ def test_seeds_keep_every_promise(nodes: int, seeds: range) -> None:
     assert sum(outcome.established_leaders for outcome in passed) > 0
 
 
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        range(100, 106),
-        *(pytest.param(range(first, first + 10), marks=pytest.mark.long) for first in range(110, 160, 10)),
-    ],
-)
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [range(100, 106), *(range(first, first + 10) for first in range(110, 160, 10))])
 def test_members_change_and_promises_are_kept(seeds: range) -> None:
     passed = [_run(Plan(seed, seconds=10.0, basic=True, members=True)) for seed in seeds]
     assert sum(outcome.member_changes for outcome in passed) > 10

@@ -136,6 +136,7 @@ def test_a_removed_node_stops_though_the_others_have_restarted_and_forgotten_it(
         cluster.run(scenario)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_learner", [True, False], ids=["learner", "voter"])
 def test_a_member_that_missed_the_addition_of_the_leader_finds_it(is_learner: bool) -> None:

@@ -21,7 +21,7 @@ def test_without_the_guard_a_seed_fails_and_with_it_not(guard) -> None:
     raise AssertionError("no seed fails without it")
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("guard", read_leases.GUARDS, ids=lambda guard: guard.name)
 def test_a_read_is_stale_without_each_condition_of_the_lease(guard) -> None:

@@ -50,7 +50,7 @@ async def seen(agent):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_copy_reads_like_its_source_and_outlives_it():
     async def scenario(cluster, client):
         agent, file = await written(client), await client.payloads.put(b"file")

@@ -113,8 +113,7 @@ def archived(folder: Path) -> tuple[list[Path], dict[Log, dict[int, bytes]]]:
     return files, found
 
 
-@pytest.mark.long(keep=1)
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_what_is_not_kept_is_archived_whatever_fails(tmp_path: Path, seed: int) -> None:
     archive = (ArchiveSetting("cold", tmp_path),)

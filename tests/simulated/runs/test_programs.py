@@ -33,6 +33,7 @@ def test_a_generated_program(seed):
     passes(seed)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100, 104))
 def test_a_generated_program_on_a_simulated_node(seed):

@@ -172,6 +172,7 @@ def test_nothing_that_another_writes_meanwhile_is_lost() -> None:
     run(scenario)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_old_and_new_programs_side_by_side_lose_nothing_that_was_acknowledged(seed: int) -> None:

@@ -274,8 +274,8 @@ def stop_at(monkeypatch, point):
     monkeypatch.setattr(AgentLog, "step", stopping)
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.slow(keep=1)
-@pytest.mark.long(keep=8)
 @pytest.mark.parametrize("point", range(35))
 @pytest.mark.parametrize("program", [nested_races, races_in_a_step])
 @simulated()
@@ -327,8 +327,8 @@ async def test_a_cancel_reaches_every_contestant_once(cluster, client, is_decide
     assert sorted(charged()) == ["book a", "book b", *([] if is_decided else ["undo a"]), "undo b"]
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
-@pytest.mark.long(keep=4)
 @pytest.mark.parametrize("after_ms", [*range(6, 24, 2), *range(510, 530, 2), *range(710, 740, 2)])
 @simulated()
 async def test_a_cancel_at_any_moment_is_replayed_at_the_same_place(cluster, client, after_ms):

@@ -135,7 +135,7 @@ async def run_answered(*args: str, endpoint: str) -> Ended:
     return ended
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_status_for_people_and_for_programs() -> None:
     async with shown_node() as node:
         for _ in range(10):  # a busy machine may answer later than `status` waits
@@ -308,7 +308,7 @@ async def test_agents_are_listed() -> None:
     assert (line["agent"], line["seq"]) == ("ann", 2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_log_shows_the_newest_first_things_last() -> None:
     async with shown_node() as node:
         people, newest, after = await asyncio.gather(
@@ -360,7 +360,7 @@ async def test_a_state_is_shown_at_head_and_elsewhere() -> None:
     assert at_checkpoint.json() == shown
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_difference_of_two_points() -> None:
     async with shown_node() as node:
         people, programs, named = await asyncio.gather(
@@ -419,7 +419,7 @@ async def test_what_is_not_there_ends_with_1_and_advice() -> None:
     assert "tallystick agent list" in ended.err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_checkpoints_are_listed_and_a_wrong_name_says_where() -> None:
     async with shown_node() as node:
         async with tallystick.connect(node.endpoint, namespace="default", actor="tester") as client:

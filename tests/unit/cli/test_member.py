@@ -52,7 +52,7 @@ async def test_members_for_people_and_for_programs() -> None:
     }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_node_is_added_promoted_and_removed() -> None:
     async with member_nodes() as (_control, endpoints):
         added = await run(*ADD, endpoint=endpoints)
@@ -150,7 +150,7 @@ async def test_leadership_goes_where_it_is_sent() -> None:
     assert control.handed_over_to == ["b", None]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_each_failure_has_its_exit_code() -> None:
     async with member_nodes() as (control, endpoints):
         for error, code in (

@@ -91,7 +91,7 @@ def generator() -> ModuleType:
     return module
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_twin_is_fresh_and_rendering_is_deterministic() -> None:
     module = generator()
     for path in module.FILES:

@@ -102,8 +102,7 @@ def errors(checker, folder):
     return {(file, int(line)): text for file, line, text in found}
 
 
-@pytest.mark.slow
-@pytest.mark.long(keep=1)
+@pytest.mark.long
 @pytest.mark.parametrize("checker", ["mypy", "pyright"])
 def test_a_checker_finds_the_mistakes_and_nothing_else(checker, tmp_path):
     marked = set()

@@ -7,7 +7,7 @@ import pytest
 from tests.fuzz.run import run
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_hostile_updates_do_no_harm() -> None:
     report = run(20, inputs=2500)
     assert report.findings == []

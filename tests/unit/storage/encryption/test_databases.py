@@ -134,7 +134,7 @@ def test_a_first_page_of_zeros_is_damage(tmp_path):
         Database.open(tmp_path / "state.db")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_failing_disk_is_neither_damage_nor_another_key(tmp_path):
     disk, folder = FailingDisk(tmp_path), tmp_path / "data"
     folder.mkdir()
