@@ -338,7 +338,7 @@ class WorkflowStore:
             return error
         return WorkersLost(
             f"run {run.id!r} of agent {run.agent!r} has lost {stored['lost_workers']} workers without completing a "
-            "step in between. Find out what ends them, and then call retry()"
+            "step in between. Find out what ends them or cuts them off from the store, and then call retry()"
         )
 
     async def error_text(self, run: workflow_pb2.RunInfo) -> str:
