@@ -26,6 +26,7 @@ from tallystick.workflows.waits import Waits
 
 _PATIENCE_PER_CALL_S: Final = 0.005
 """A run waits on its worker this long for each call that it would have to replay, so a long loop stays linear."""
+_BEFORE_LOOK_S: Final = 0.001
 _FEW_WAITS: Final = 8
 """On a full worker, a run with so few waits for permits is suspended, though it may be replayed for each of them."""
 
@@ -128,11 +129,18 @@ class WorkflowPermits(Permits):
             self._wakeable.add(wait)
         try:
             self._cancellation.rests(call)
-            await self._waits.waiting(wait, look)
+            await self._waits.waiting(wait, partial(self._look_if_awake, look) if place else look)
         finally:
             self._steps.discard(wait)
             self._wakeable.discard(wait)
         await self._continue(call)
+
+    async def _look_if_awake(self, look: Look) -> None:
+        """Open no stream for a run that is suspended at once, as each run of a backlog is."""
+        await asyncio.sleep(_BEFORE_LOOK_S)
+        with suppress(Suspended):
+            await self._suspension.check_not_over()
+            await look()
 
     async def _continue(self, call: Call) -> None:
         await self._suspension.before_making(call.caller.scope)

@@ -383,3 +383,15 @@ async def test_a_circle_through_deep_or_large_teams_is_refused(cluster, client, 
         runs = [await client.agent(keys).start(passing_down, *keys, depth, sleepers) for keys in ("ab", "ba")]
         ends = await asyncio.gather(*(run.result(timeout_s=300) for run in runs), return_exceptions=True)
     assert [end.reason for end in ends if end] == [Reason.RUN_CIRCLE]
+
+
+@simulated()
+async def test_a_run_that_is_suspended_at_once_does_not_watch_its_place(cluster, client, monkeypatch):
+    async def watch(*_):
+        happened.append("watched")
+
+    monkeypatch.setattr(permits.Permits, "_watch", watch)
+    async with client.worker(locking):
+        for run in [await client.agent(name).start(locking, "key") for name in "ab"]:
+            await run.result(timeout_s=60)
+    assert happened == ["key", "key"]
