@@ -1711,10 +1711,11 @@ class SyncAgent:
         questions and child runs return or raise what they did before. So put every side effect, and everything that can
         differ between two executions, into a function decorated with `tallystick.step`.
 
-        If the function raises an error, the run stays open, and the next call tries the failed step again. To end a run
-        for good, use `raise tallystick.GiveUp(error)`.
+        If the function raises an error, the next call tries the failed step again. To end a run for good, use
+        `raise tallystick.GiveUp(error)`.
 
         Example:
+            @tallystick.workflow(strict=True)
             def support(agent, tickets):
                 for ticket in tickets:
                     send(ticket["id"], draft(ticket["text"]))  # Both functions are steps.

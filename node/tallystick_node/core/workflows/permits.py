@@ -279,11 +279,11 @@ def _wake(tables: Tables, permit: Permit, state: PermitState, now: int, *, since
 
 
 def _free_unix_us(times: QueueTimes, waiter: Permit) -> int:
-    """Return when the last grant has been paid for, and the last period has room for the units of a waiter."""
-    paid_unix_us, room = times.granted_unix_us + _cost_us(times.units, waiter), waiter.period_units - waiter.units
-    if waiter.units > 1:  # The spacing always leaves room for one unit.
+    """Return when the last grant has been paid for, and the last period has space for the units of a waiter."""
+    paid_unix_us, space = times.granted_unix_us + _cost_us(times.units, waiter), waiter.period_units - waiter.units
+    if waiter.units > 1:  # The spacing always leaves space for one unit.
         for at_unix_ms, units in reversed(times.recent):
-            if (room := room - units) < 0:
+            if (space := space - units) < 0:
                 return max(paid_unix_us, (at_unix_ms + waiter.period_ms) * 1000)
     return paid_unix_us
 
