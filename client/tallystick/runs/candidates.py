@@ -29,6 +29,9 @@ if TYPE_CHECKING:
 CANDIDATES: Final = 100
 """Maximum number of stored calls among which a person can choose for a held run. They are the oldest ones."""
 
+ADDRESSED: Final = ("agent.start", "agent.send", "agent.run")
+"""The calls whose target may have a name that a model or `uuid4` has chosen."""
+
 
 class Candidates:
     """Searches the stored calls of one execution."""
@@ -89,7 +92,10 @@ class Candidates:
 
     async def _of_same_kind(self, call: Call) -> list[StoredCall]:
         scope = call.caller.scope
-        alike = [each for each in await self._stored.unasked(scope, call.label) if _is_alike(each.origin, call)]
+        unasked = await self._stored.unasked(scope, call.label)
+        alike = [each for each in unasked if _is_alike(each.origin, call)]
+        if not alike and call.label in ADDRESSED and scope.run.replay.divergence.is_strict:
+            alike = [each for each in unasked if not each.origin.in_handler]
         # A task that has got a later result is past the place at which it could have made the stored call itself.
         past = [each for each in alike if scope.inside or each.seq < call.after_seq]
         inner = await self._stored.inside_asked_steps(past, scope)

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
-from tallystick.runs.candidates import CANDIDATES, Candidates
+from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, call_name, call_parts, stored_label
 from tallystick.runs.log import RunLog, returning
@@ -51,6 +51,8 @@ _USE_STRICT: Final = (
     "a step"
 )
 _NOT_HELD: Final = "A strict run isn't held while it is being cancelled or tried again, so check that effect"
+_TWICE: Final = "If another call has taken its place, that effect has happened twice"
+_NO_CLEANUP: Final = "The cancel has stopped its replay before that call, so check whether a cleanup was skipped"
 _KEEP_NAMES: Final = "Keep the names that you give to agent.step while runs are open"
 _DOUBTED: Final = digest_of([NAMED_STEP])
 """The key of the one warning that a run gets about steps which may not be its own."""
@@ -182,16 +184,16 @@ class Divergence:
             if any(map(scope.asked.isdisjoint, note.value.get("unless_asked", ()))):
                 logger.warning("%s", note.value["warning"])
 
-    async def warn_of_unasked(self, scope: Scope) -> None:
-        """Warn if the run's function has returned without asking for a stored effect, whatever change has caused it."""
+    async def warn_of_unasked(self, scope: Scope, *, is_cancelled: bool = False) -> None:
+        """Warn if the run's function has ended without asking for a stored effect, whatever change has caused it."""
         effects = [
             each for each in await self.candidates.unasked(scope) if each.origin.effect and not each.origin.in_handler
         ] + await self.candidates.passed_by_loops(scope)
         if left := [each for each in effects if await self.candidates.may_have_happened(each)]:
             warning = (
                 f"a run of agent {self._agent} has ended without asking for its stored call of "
-                f"{', '.join(sorted({each.label for each in left}))}. If another call has taken its "
-                "place, that effect has happened twice. `tallystick agent steps` lists the calls"
+                f"{', '.join(sorted({each.label for each in left}))}. {_NO_CLEANUP if is_cancelled else _TWICE}. "
+                "`tallystick agent steps` lists the calls"
             )
             logger.warning("%s", warning)
             self._notes.add_warning(left[0].id, warning)
@@ -285,6 +287,8 @@ class Divergence:
 def _difference(call: Call, stored: StoredCall) -> str:
     if call.label == OTHERS_STEP:
         return " on another agent, and with another name than it did before"
+    if call.label in ADDRESSED and stored.origin.effect not in ("", call.effect):
+        return " for another agent or workflow than before (after `keep`, it can't wait for another agent's run)"
     if stored.lasting and (call.once_per is not None or stored.label != call.label):
         return f", which may be its stored call of {stored.label} with another name or another once_per"
     if call.given and stored.origin.given and call_parts(stored.name)[1] == call.digest:

@@ -458,12 +458,16 @@ class Replay:
     # Make it, and store its outcome
 
     async def _check_new_effect(self, call: Call) -> None:
+        for each in call.contestants:  # If the call is kept, a wait behind it may have ended before those of rivals.
+            each.set_turn(call.key, 0)
         if await self.divergence.check(call):  # It has waited, and a person may have given it another name.
             if self.control:
                 self.control.call_is_identified(call)
             await self._look_up(call)
             if self.control:
                 await self.control.admit(call)
+        for each in () if call.has_outcome else call.contestants:
+            each.set_turn(call.key, math.inf)
 
     async def with_retries(self, call: Call, step: StepFunction, attempt: Callable[[int], Awaitable[JSON]]) -> JSON:
         """Return the result of the first attempt (0, 1, ...) that succeeds, or raise the error of the last one."""

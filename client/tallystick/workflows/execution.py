@@ -367,6 +367,9 @@ class Execution:
             await self.suspension.check_not_over()
             self.suspension.raise_if_lost(error)
             if self.cancellation.is_delivered and is_cancel(error):
+                if self._stored.has_run_before:
+                    with self.suspension.reaching_store():
+                        await self._replay.divergence.warn_of_unasked(scope, is_cancelled=True)
                 return workflow_pb2.RUN_STATUS_CANCELLED, None
             return workflow_pb2.RUN_STATUS_FAILED, await self._failure(scope, error)
 

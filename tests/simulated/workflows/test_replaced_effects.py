@@ -559,3 +559,47 @@ async def test_an_interrupted_child_continues_if_its_argument_has_gained_a_field
 
     await finished(client, await killed_in_payment(cluster, client, body))
     assert bank == [bank[0]] * 2
+
+
+@pytest.mark.parametrize("method", ["start", "send"])
+@simulated()
+async def test_a_child_or_message_for_an_agent_of_another_name_is_held(cluster, client, method):
+    async def body(_):
+        await getattr(client.agent(code.prompt), method)("other")
+
+    await kept(client, await before_deploy(client, body))
+
+
+@simulated()
+async def test_a_cancel_that_stops_a_changed_replay_before_an_effect_is_reported(cluster, client):
+    async def body(_):
+        await think(code.prompt)
+        await pay(7, "")
+
+    run = await before_deploy(client, body)
+    await run.cancel()
+    async with client.worker(deployed):
+        await has_status(run, "cancelled")
+    (warning,) = (await run.info()).warnings
+    assert "cleanup was skipped" in warning
+
+
+@tallystick.workflow(strict=True)
+async def pays_in_race(agent):
+    async def reply():
+        await pay(7, code.prompt)
+        return await agent.receive()
+
+    return (await agent.first(reply=reply(), late=agent.sleep(40)))[0]
+
+
+@simulated()
+async def test_a_message_that_came_in_time_wins_after_a_hold(cluster, client):
+    async with client.worker(pays_in_race):
+        run = await client.agent("a").start(pays_in_race)
+        await has_status(run, "waiting")
+        code.prompt = "new"
+        await client.agent("a").send("thanks")
+        await cluster.sleep(60)
+        await run.resolve("keep")
+        assert await run.result() == "reply"
