@@ -26,7 +26,7 @@ from tallystick._shared.calls import ClientCalls
 from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick._util.shield import shield
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError, Unavailable, Undecided
-from tallystick.runs.limit_block import AROUND
+from tallystick.runs.limit_block import AROUND, BLOCK
 from tallystick.runs.log import AgentLog
 from tallystick.runs.parents_place import ParentsPlace
 from tallystick.runs.pitfalls import warn_once
@@ -84,6 +84,11 @@ class Permit:
     def queue(self) -> tuple[str, str, str]:
         return self.owner.ref.namespace, self.limit.name, self.key
 
+    @property
+    def is_inner_block(self) -> bool:
+        """Whether a block inside a step or a tool keeps others out with it."""
+        return bool(self.is_held and self.limit.concurrency and self.name.endswith(BLOCK) and not self.outlasts_lease)
+
     def held_around(self) -> list[Permit]:
         """Return the permits of the same queue that the steps and blocks around it hold."""
         return [each for each in self.around if each.is_held and each.queue == self.queue]
@@ -96,6 +101,7 @@ class Permits:
         self._run, self._writer = run, cast("AgentLog", run.replay.log).writer
         self._calls, self.ref = self._writer.calls, self._writer.ref
         self._lines: dict[object, OrderedDict[Call, asyncio.Event]] = {}
+        self._taken: dict[str, Permit] = {}
         self._spare_threads = spare_threads(run.loop)
         self.state_turns: Final = StateTurns()
         self._attempts, self._requests = KeyedLocks(), asyncio.Semaphore(_OPEN_REQUESTS)
@@ -153,6 +159,16 @@ class Permits:
                     raise
                 await self._queue_for(permit, call)
         self._spare_threads.holding_scopes.update(scope.chain if permit.can_move else ())  # `AROUND` lacks these.
+        if permit.is_held and permit.limit.concurrency:
+            self._taken[permit.name] = permit
+
+    def lend(self, call: Call) -> Look | None:
+        """Free the permit of a tool that only waits in this call, and return the function that takes it again."""
+        scope = call.caller.scope
+        if scope.open_calls > 1 or call.contestants or (permit := self._taken.get(scope.inside)) is None:
+            return None
+        self._give_up(permit)
+        return partial(self.take, permit, call)
 
     async def wait_for_threads(self) -> None:
         """Delay the end of a failed attempt, which releases its permit, while its threads are still at work."""
@@ -295,6 +311,7 @@ class Permits:
     def _give_up(self, permit: Permit) -> None:
         asking, request = permit.asking, pb.ReleasePermitRequest(number=permit.number)
         permit.asking, permit.number, permit.is_held = None, 0, False
+        self._taken.pop(permit.name, None)
         if self._parents_place:
             self._parents_place.record(permit, is_used=False)
 

@@ -17,6 +17,7 @@ from tallystick.errors import Reason, StaleOwner, TallystickError, Unavailable, 
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.replay import Call
 from tallystick.runs.retry import is_ordinary
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.v1 import workflow_pb2
@@ -47,6 +48,7 @@ class Wait:
         is_at_limit, is_behind_block: it waits for a permit, and for one whose holder may need a worker.
         around: the permits of the blocks that can continue when it is over.
         can_move: says whether a stopping worker may suspend the run in spite of `is_inside`.
+        of_tool: the call itself, if a tool makes it and would run again after a suspension.
     """
 
     call: str
@@ -62,6 +64,7 @@ class Wait:
     condition: workflow_pb2.ValueCondition | None = None
     around: tuple[object, ...] = field(default_factory=AROUND.get)
     can_move: Callable[[], bool] | None = None
+    of_tool: Call | None = None
 
 
 class Suspension:

@@ -18,6 +18,7 @@ from tallystick.errors import Invalid, NotFound
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.contestants import Received, record_received, take_turn
 from tallystick.runs.identity import NOTE, call_name
+from tallystick.runs.limit_block import AROUND
 from tallystick.runs.notes import ASKED, UNSEEN, WAIT
 from tallystick.runs.questions import Question, Questions, check_answer, id_in_use
 from tallystick.runs.replay import Call
@@ -120,6 +121,7 @@ class Waits:
         tasks: list[asyncio.Task[Any]] = [] if look is None else [asyncio.create_task(look())]
         if wait.until_unix_ms is not None:
             tasks.append(asyncio.create_task(self.sleep_until(wait.until_unix_ms)))
+        take_back = self._replay.permits.lend(wait.of_tool) if self._replay.permits and wait.of_tool else None
         permits = self._replay.permits if wait.runs and wait.until_unix_ms is None else None
         try:
             with permits.awaiting(wait.runs) if permits else nullcontext(), self._suspension.waiting(wait) as interrupt:
@@ -132,6 +134,8 @@ class Waits:
         await self._suspension.check_not_over()
         if interrupt.done():
             raise interrupt.result()
+        if take_back:
+            await take_back()
         return cast("T | None", next(task for task in tasks if task.done()).result())
 
     async def sleep(self, until: datetime | Duration, key: str) -> None:
@@ -250,7 +254,10 @@ class Waits:
         if call.contestants and not call.has_lost:
             await take_turn(call.contestants, call.key, partial(self._over_since, until_unix_ms, came))
         await self._replay.notes.write()
-        return Wait(call.name, until_unix_ms, not call.caller.scope.may_suspend)
+        scope = call.caller.scope
+        # A suspension would take the permit from a block inside a tool.
+        stays = not scope.may_suspend or any(each.is_inner_block for each in AROUND.get())
+        return Wait(call.name, until_unix_ms, stays, of_tool=call if scope.inside and not stays else None)
 
     async def _over_since(self, until_unix_ms: int | None, came: _Came) -> float:
         times = (await came() if came else 0), until_unix_ms

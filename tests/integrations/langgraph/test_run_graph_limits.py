@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import pytest
 from langchain_core.language_models import FakeListChatModel
@@ -145,3 +146,74 @@ async def test_a_model_without_token_counts_is_refused_under_a_budget(tmp_path, 
     async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
         with pytest.raises(tallystick.Invalid, match="has reported no tokens"):
             await client.agent("a").run(limited_turn.with_options(budget={"output_tokens": 100}), node)
+
+
+@tool
+async def confirms(order: int) -> str:
+    """Ask a person, and then count the permits that are held."""
+    run = tallystick.current_run()
+    await run.agent.ask(order)
+    return str(sum([each.is_held async for each in run.client.permits()]))
+
+
+@tool
+async def locks(order: int) -> str:
+    """Wait under a mutex."""
+    agent = tallystick.current_run().agent
+    async with agent.limit(ONE, key="account"):
+        return await agent.receive()
+
+
+thread_began, thread_may_end = threading.Event(), threading.Event()
+
+
+@tool
+def blocks(order: int) -> str:
+    """Work on a thread."""
+    thread_began.set()
+    return str(thread_may_end.wait(WITHIN_S))
+
+
+@tallystick.workflow
+async def tools_turn(agent, name, count):
+    async def node(_state):
+        return {"messages": await asyncio.gather(*(globals()[name].ainvoke({"order": n}) for n in range(count)))}
+
+    graph = StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile()
+    try:
+        state = await run_graph(agent, graph, {"messages": []}, tool_calls={"limit": ONE})
+    except asyncio.CancelledError:
+        await agent.client.agent("other").get_state()  # A release would be sent before this is answered.
+        held = [each.is_held async for each in agent.client.permits()]
+        thread_may_end.set()
+        return [*held, await ask_sdk()]
+    return [each.text for each in state["messages"]]
+
+
+@simulated()
+async def test_a_tool_has_no_permit_while_it_waits_for_a_person(cluster, client):
+    async with client.worker(tools_turn):
+        run = await client.agent("a").start(tools_turn, "confirms", 2)
+        await cluster.sleep(10)
+        assert await run.status() == "waiting"
+        for question in [each async for each in client.questions()]:
+            await client.answer(question.id, value=True)
+        assert await run.result(timeout_s=60) == ["1", "1"]
+
+
+@simulated()
+async def test_a_block_in_a_tool_keeps_its_permit_during_a_wait(cluster, client):
+    async with client.worker(tools_turn):
+        run = await client.agent("a").start(tools_turn, "locks", 1)
+        await cluster.sleep(10)
+        assert "account" in [each.key async for each in client.permits() if each.is_held]
+        await client.agent("a").send("go")
+        assert await run.result() == ["go"]
+
+
+async def test_a_cancelled_tool_keeps_its_permit_until_its_thread_ends(endpoints, namespace):
+    async with tallystick.connect(endpoints, namespace=namespace, timeout_s=60) as client, client.worker(tools_turn):
+        run = await client.agent("a").start(tools_turn, "blocks", 1)
+        assert await asyncio.to_thread(thread_began.wait, WITHIN_S)
+        await run.cancel()
+        assert await run.result(timeout_s=WITHIN_S) == [True, "hello"]

@@ -18,7 +18,7 @@ from tallystick.runs.pitfalls import warn_once
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute, replayed
-from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.harness import has_status, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -486,3 +486,19 @@ def test_a_guardrail_that_decides_otherwise_in_a_replay_changes_no_call(admits_f
 
     agent = Agent(name="bot", model=calling("pay"), tools=[pay])
     assert (execute(body) == "paid") is admits_first
+
+
+@tallystick.workflow
+async def nests_limit(_agent):
+    @function_tool
+    async def delegate() -> str:
+        return await answer(Agent(name="inner", model=ScriptedModel([])), model_calls=limited)
+
+    limited = {"limit": tallystick.Limit("nested", concurrency=1)}
+    return await answer(Agent(name="outer", model=calling("delegate"), tools=[delegate]), tool_calls=limited)
+
+
+@simulated()
+async def test_a_deadlock_in_a_tool_fails_the_run(cluster, client):
+    with pytest.raises(agents.UserError, match="would wait forever"):
+        await client.agent("a").run(nests_limit)

@@ -27,6 +27,7 @@ class _Wanted(NamedTuple):
     permit: Permit
     scope: Scope
     on_taken: Callable[[], None]
+    is_blocking: bool
 
 
 class GraphPermits(BaseCallbackHandler):
@@ -56,13 +57,17 @@ class GraphPermits(BaseCallbackHandler):
         key, units = limit.key_and_units({})
         permit = Permit(self._permits, limit.limit, key, units, scope.inside, around=(*AROUND.get(), *outer))
         permit.can_move = can_move
-        self._wanted[run_id] = _Wanted(permit, scope, on_taken)
+        self._wanted[run_id] = _Wanted(permit, scope, on_taken, running_loop() is None)
         if running_loop() is not self._run.loop:
             run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._take(run_id=run_id))
 
     def has_missed(self, run_id: UUID) -> bool:
         """Return whether a call runs without its permit, as a blocking call on the event loop does."""
         return run_id in self._wanted and not self._wanted[run_id].permit.is_held
+
+    def is_held_by_thread(self, run_id: UUID) -> bool:
+        """Return whether a call has its permit and works on a thread, which no cancel stops."""
+        return (wanted := self._wanted.get(run_id)) is not None and wanted.is_blocking and wanted.permit.is_held
 
     def end(self, run_id: UUID) -> None:
         """Release the permit of a call, if it has one."""

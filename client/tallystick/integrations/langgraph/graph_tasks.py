@@ -493,7 +493,10 @@ class GraphTasks(BaseCallbackHandler):
         self._on_loop(begin)
 
     def _end(self, run_id: UUID, error: BaseException | None) -> None:
+        is_cancelled = isinstance(error, asyncio.CancelledError)
         if (part := self._open.pop(run_id, None)) is None:
+            if self._permits and not is_cancelled and self._permits.is_held_by_thread(run_id):
+                self._on_loop(partial(self._permits.end, run_id))
             return
         for inner in part.inner:  # A cancelled call may not report its end.
             self._end(inner, asyncio.CancelledError())
@@ -513,9 +516,10 @@ class GraphTasks(BaseCallbackHandler):
             suspension.count_call(part.outer, -1)
             if isinstance(error, ParentCommand | None):
                 self.answers.check_end(scope, part.label)
-            if self._permits:
+            may_continue = is_cancelled and part.label != "model"  # A tool's thread reports its own end.
+            if self._permits and not (may_continue and self._permits.is_held_by_thread(run_id)):
                 self._permits.end(run_id)
-            if part in self._late and not isinstance(error, asyncio.CancelledError) and self._limit.when() is None:
+            if part in self._late and not is_cancelled and self._limit.when() is None:
                 self._late.remove(part)
             self._stop_timer(part)
             if error is not None and not suspension.over.done():

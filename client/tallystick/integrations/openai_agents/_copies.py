@@ -28,7 +28,7 @@ from pydantic_core import to_jsonable_python
 
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
-from tallystick.errors import Invalid
+from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.integrations._loops import (
     HOOK_WARNING,
     NO_RESULT,
@@ -206,7 +206,8 @@ class DurableCopies:
             nonlocal failed
             failed += 1
             is_of_adapter = isinstance(error, Invalid) and "loop" in error.metadata
-            if is_of_adapter or retry.pause_s(error, failed, Random(0)) is not None:
+            is_deadlock = isinstance(error, Conflict) and error.reason is Reason.RUN_CIRCLE
+            if is_of_adapter or is_deadlock or retry.pause_s(error, failed, Random(0)) is not None:
                 raise error
             if isinstance(error, Invalid):
                 warn_once(f"the tool {tool.name!r} was refused, and only its model gets the error: {error.message}")
