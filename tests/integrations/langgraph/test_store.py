@@ -296,6 +296,7 @@ async def test_a_graph_uses_it_from_async_and_blocking_nodes(endpoints, namespac
         assert await builder.compile(store=store).ainvoke({"n": 1}) == {"n": 2}
 
 
+@pytest.mark.long
 def test_the_example_remembers_in_a_folder_across_programs(run_example):
     first, second = (run_example("integrations/langgraph_memory.py").splitlines() for _ in range(2))
     assert first[0] == "u1: Book a seat. -> Which seat would you like?"

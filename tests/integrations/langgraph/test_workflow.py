@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.integrations.langgraph.graphs import thread
 from tests.support.example_workers import ModelServer, Programs, process_of
 from tests.wait import until_sync
@@ -9,6 +11,7 @@ from tests.wait import until_sync
 NODES = 3
 
 
+@pytest.mark.long
 def test_another_worker_continues_the_thread(cluster, endpoints, namespace, blocking_client, saver, tmp_path):
     with ModelServer() as server, Programs(tmp_path, endpoints, namespace, server) as programs:
         server.held.add("Shorten")

@@ -93,6 +93,7 @@ async def test_4000_items_are_added_in_one_mutation(session, client):
     assert (await client.agent(session.agent_name).read(path="/count")).seq == 1
 
 
+@pytest.mark.long
 async def test_a_session_goes_on_beyond_the_size_of_a_state(session, twin, client):
     large = said("y" * 100_000)
     items = said(*[f"{number:03}" * 20_000 for number in range(300)])
