@@ -359,7 +359,7 @@ class LoopChecks:
 
         PROGRAM["body"] = lambda _: self.say("buy")
         (warning,) = simulate(scenario)
-        assert "cancelled after calling pay." in warning
+        assert "cancelled after it had asked for pay." in warning
 
     async def test_cleanup_waits_for_a_blocking_tool(self, endpoints, namespace):
         begun, released, events = threading.Event(), threading.Event(), []

@@ -216,8 +216,8 @@ class Loop:
             tools = sorted(each.removeprefix("tool/") for each in self._labels if each.startswith("tool/"))
             if tools:
                 warning = (
-                    f"agent {self.name!r} was cancelled after calling {', '.join(tools)}. No conversation has that "
-                    f"turn, so the model may call it again later. {remedy}, or give its effect a step with once_per"
+                    f"agent {self.name!r} was cancelled after it had asked for {', '.join(tools)}. No conversation has "
+                    f"that turn, so the model may ask again later. {remedy}, or give the effect a step with once_per"
                 )
                 warn_once(warning)
                 replay.notes.add_warning(key, warning)

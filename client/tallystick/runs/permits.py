@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     from tallystick.runs.replay import Call
     from tallystick.runs.run import Run
 
+_Line: TypeAlias = tuple[object, tuple[int, ...]]
+"""A queue, and the numbers of the permits under which calls wait in it."""
 Look: TypeAlias = Callable[[], Coroutine[object, None, object]]
 
 _SEND_AGAIN_S: Final = 1.0
@@ -100,7 +102,7 @@ class Permits:
     def __init__(self, run: Run) -> None:
         self._run, self._writer = run, cast("AgentLog", run.replay.log).writer
         self._calls, self.ref = self._writer.calls, self._writer.ref
-        self._lines: dict[object, OrderedDict[Call, asyncio.Event]] = {}
+        self._lines: dict[_Line, OrderedDict[Call, asyncio.Event]] = {}
         self._taken: dict[str, Permit] = {}
         self._spare_threads = spare_threads(run.loop)
         self.state_turns: Final = StateTurns()
@@ -209,9 +211,11 @@ class Permits:
         self._give_up(permit)
 
     @contextmanager
-    def awaiting(self, runs: Sequence[int]) -> Iterator[None]:
+    def awaiting(self, runs: Sequence[int], call: Call | None = None) -> Iterator[None]:
         """Report to the node that the code waits for these runs under its permits."""
         held = [each for each in AROUND.get() if each.owner is self and each.is_held and each.limit.concurrency]
+        of_calls = [self._taken.get(each.inside) for each in call.caller.scope.chain] if call else []
+        held += [each for each in of_calls if each and each not in held]  # `AROUND` lacks those of a graph's tools.
         for permit in held:
             permit.awaited.update(runs)
             self._send_waits(permit)
@@ -226,7 +230,7 @@ class Permits:
                     self._send_waits(permit)
 
     @asynccontextmanager
-    async def _first_in_line(self, which: object, permit: Permit, call: Call) -> AsyncGenerator[None]:
+    async def _first_in_line(self, which: _Line, permit: Permit, call: Call) -> AsyncGenerator[None]:
         line = self._lines.setdefault(which, OrderedDict())
         line[call] = asyncio.Event()
         try:

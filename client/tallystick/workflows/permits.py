@@ -155,6 +155,9 @@ class WorkflowPermits(Permits):
         has_other_waits = len(self._suspension.waits) > count
         if len(self._wakeable) < len(self._lines) or self.state_turns.is_ending_wait:
             return None
+        of_tools = {each.queue for each in self._taken.values() if not each.outlasts_lease}
+        if any(queue in of_tools for queue, _ in self._lines):  # A suspension would free that permit and wake the run.
+            return None
         if self._run.replay.skips_pauses or (has_other_waits and len(self._steps) <= 1) or not count:
             return usual_s
         return None if count > most else _PATIENCE_PER_CALL_S * (len(self._scope.asked) - 1)

@@ -48,7 +48,7 @@ class Wait:
         is_at_limit, is_behind_block: it waits for a permit, and for one whose holder may need a worker.
         around: the permits of the blocks that can continue when it is over.
         can_move: says whether a stopping worker may suspend the run in spite of `is_inside`.
-        of_tool: the call itself, if a tool makes it and would run again after a suspension.
+        inner_call: the call itself, if a step or a tool makes it.
     """
 
     call: str
@@ -64,7 +64,7 @@ class Wait:
     condition: workflow_pb2.ValueCondition | None = None
     around: tuple[object, ...] = field(default_factory=AROUND.get)
     can_move: Callable[[], bool] | None = None
-    of_tool: Call | None = None
+    inner_call: Call | None = None
 
 
 class Suspension:

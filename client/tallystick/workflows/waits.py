@@ -121,10 +121,11 @@ class Waits:
         tasks: list[asyncio.Task[Any]] = [] if look is None else [asyncio.create_task(look())]
         if wait.until_unix_ms is not None:
             tasks.append(asyncio.create_task(self.sleep_until(wait.until_unix_ms)))
-        take_back = self._replay.permits.lend(wait.of_tool) if self._replay.permits and wait.of_tool else None
-        permits = self._replay.permits if wait.runs and wait.until_unix_ms is None else None
+        permits, call, is_endless = self._replay.permits, wait.inner_call, wait.until_unix_ms is None
+        take_back = permits.lend(call) if permits and call and not wait.is_inside else None
+        awaiting = permits.awaiting(wait.runs, call) if permits and wait.runs and is_endless else nullcontext()
         try:
-            with permits.awaiting(wait.runs) if permits else nullcontext(), self._suspension.waiting(wait) as interrupt:
+            with awaiting, self._suspension.waiting(wait) as interrupt:
                 self._cancellation.interrupt_waits()
                 await asyncio.wait([interrupt, *tasks], return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -257,7 +258,7 @@ class Waits:
         scope = call.caller.scope
         # A suspension would take the permit from a block inside a tool.
         stays = not scope.may_suspend or any(each.is_inner_block for each in AROUND.get())
-        return Wait(call.name, until_unix_ms, stays, of_tool=call if scope.inside and not stays else None)
+        return Wait(call.name, until_unix_ms, stays, inner_call=call if scope.inside else None)
 
     async def _over_since(self, until_unix_ms: int | None, came: _Came) -> float:
         times = (await came() if came else 0), until_unix_ms

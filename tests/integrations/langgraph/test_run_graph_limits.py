@@ -164,6 +164,19 @@ async def locks(order: int) -> str:
         return await agent.receive()
 
 
+@tallystick.workflow
+async def asks_in_child(_agent):
+    return await ask_sdk()
+
+
+@tool
+async def delegates(order: int) -> str:
+    """Wait for one child more than the number of the order. Each child needs the tool's own limit."""
+    client = tallystick.current_run().client
+    children = [await client.agent(f"child/{order}/{n}").start(asks_in_child) for n in range(order + 1)]
+    return " ".join(await asyncio.gather(*(each.result() for each in children)))
+
+
 thread_began, thread_may_end = threading.Event(), threading.Event()
 
 
@@ -217,3 +230,18 @@ async def test_a_cancelled_tool_keeps_its_permit_until_its_thread_ends(endpoints
         assert await asyncio.to_thread(thread_began.wait, WITHIN_S)
         await run.cancel()
         assert await run.result(timeout_s=WITHIN_S) == [True, "hello"]
+
+
+@simulated()
+async def test_the_child_of_a_waiting_tool_gets_its_permit(cluster, client):
+    async with client.worker(tools_turn, asks_in_child):
+        run = await client.agent("a").start(tools_turn, "delegates", 1)
+        assert await run.result(timeout_s=60) == ["hello"]
+
+
+@simulated()
+async def test_a_deadlock_of_a_tool_that_gathers_its_children_is_reported(cluster, client):
+    async with client.worker(tools_turn, asks_in_child):
+        run = await client.agent("a").start(tools_turn, "delegates", 3)
+        with pytest.raises(tallystick.Conflict, match="would wait forever"):
+            await run.result(timeout_s=60)

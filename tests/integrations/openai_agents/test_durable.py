@@ -18,7 +18,7 @@ from tallystick.runs.pitfalls import warn_once
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute, replayed
-from tests.simulated.workflows.harness import has_status, simulated
+from tests.simulated.workflows.harness import happened, has_status, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -502,3 +502,27 @@ async def nests_limit(_agent):
 async def test_a_deadlock_in_a_tool_fails_the_run(cluster, client):
     with pytest.raises(agents.UserError, match="would wait forever"):
         await client.agent("a").run(nests_limit)
+
+
+@tallystick.workflow
+async def waits_twice_in_limited_tools(agent):
+    happened.append("execution")
+
+    @function_tool
+    async def waits() -> str:
+        await asyncio.gather(agent.sleep(20), agent.sleep(30))
+        return "waited"
+
+    limited = {"limit": tallystick.Limit("waiting", concurrency=1)}
+    bots = [Agent(name=name, model=calling("waits"), tools=[waits]) for name in ("first", "second")]
+    return await asyncio.gather(*(answer(each, tool_calls=limited) for each in bots))
+
+
+@simulated()
+async def test_a_run_is_not_replayed_for_a_permit_that_its_own_tool_holds(cluster, client):
+    happened.clear()
+    async with client.worker(waits_twice_in_limited_tools):
+        run = await client.agent("a").start(waits_twice_in_limited_tools)
+        await cluster.sleep(15)
+        assert happened == ["execution"]
+        assert await run.result(timeout_s=120) == ["ok", "ok"]
