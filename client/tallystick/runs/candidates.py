@@ -94,7 +94,7 @@ class Candidates:
         scope = call.caller.scope
         unasked = await self._stored.unasked(scope, call.label)
         alike = [each for each in unasked if _is_alike(each.origin, call)]
-        if not alike and call.label in ADDRESSED and scope.run.replay.divergence.is_strict:
+        if not alike and call.label in ADDRESSED:
             alike = [each for each in unasked if not each.origin.in_handler]
         # A task that has got a later result is past the place at which it could have made the stored call itself.
         past = [each for each in alike if scope.inside or each.seq < call.after_seq]

@@ -288,7 +288,9 @@ def _difference(call: Call, stored: StoredCall) -> str:
     if call.label == OTHERS_STEP:
         return " on another agent, and with another name than it did before"
     if call.label in ADDRESSED and stored.origin.effect not in ("", call.effect):
-        return " for another agent or workflow than before (after `keep`, it can't wait for another agent's run)"
+        may_be_kept = call.caller.scope.run.replay.divergence.is_strict
+        caveat = " (after `keep`, it can't wait for another agent's run)" if may_be_kept else ""
+        return f" for another agent or workflow than before{caveat}"
     if stored.lasting and (call.once_per is not None or stored.label != call.label):
         return f", which may be its stored call of {stored.label} with another name or another once_per"
     if call.given and stored.origin.given and call_parts(stored.name)[1] == call.digest:

@@ -603,3 +603,23 @@ async def test_a_message_that_came_in_time_wins_after_a_hold(cluster, client):
         await cluster.sleep(60)
         await run.resolve("keep")
         assert await run.result() == "reply"
+
+
+@tallystick.workflow
+async def names_its_child_anew(agent):
+    await agent.client.agent(code.prompt).start("other")
+    await agent.receive()
+    await agent.receive()
+
+
+@simulated()
+async def test_a_run_that_is_not_strict_warns_of_a_renamed_child_before_it_ends(cluster, client):
+    async with client.worker(names_its_child_anew):
+        run = await client.agent("a").start(names_its_child_anew)
+        await has_status(run, "waiting")
+        code.prompt = "new"
+        await client.agent("a").send("go on")
+        await cluster.sleep(10)
+    (warning,) = (await run.info()).warnings
+    assert "for another agent or workflow than before" in warning
+    assert "`keep`" not in warning
