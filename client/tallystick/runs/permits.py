@@ -161,8 +161,6 @@ class Permits:
                     raise
                 await self._queue_for(permit, call)
         self._spare_threads.holding_scopes.update(scope.chain if permit.can_move else ())  # `AROUND` lacks these.
-        if permit.is_held and permit.limit.concurrency:
-            self._taken[permit.name] = permit
 
     def lend(self, call: Call) -> Look | None:
         """Free the permit of a tool that only waits in this call, and return the function that takes it again."""
@@ -204,6 +202,8 @@ class Permits:
             except BaseException:
                 self._give_up(permit)
                 raise
+        if permit.is_held and permit.limit.concurrency:
+            self._taken[permit.name] = permit
 
     def release(self, permit: Permit) -> None:
         """End the attempt or the block of a permit."""
