@@ -1788,7 +1788,8 @@ class SyncAgent:
 
         Raises:
             Conflict: `STEP_AMBIGUOUS` or `STEP_FAILED`, if the arguments say `"raise"`.
-            Invalid: the effect happened, but its result is not JSON or too large; see `ResultNotStored` in the guide.
+            Invalid: the effect happened, but its result is not JSON or too large. The step fails with the error type
+                `ResultNotStored`, and is repeated only if a look-up function says that the effect did not happen.
             Refused: the change was refused. The step is completed.
             StaleOwner: another client holds the lease.
         """
@@ -1891,6 +1892,9 @@ class SyncAgent:
         """Return a pool of threads whose tasks belong to the run, and to the step, that submitted them.
 
         The threads of an ordinary pool are outside the run, so their calls are not steps.
+
+        If the run is cancelled, each task gets `Cancelled` once. Unless the tasks catch it, the workflow's function
+        then gets it too. Tasks that the function submits after that are cleanup, and run as usual.
 
         Example:
             with agent.executor(8) as pool:
@@ -2292,6 +2296,9 @@ class SyncAgent:
         they have cleaned up. If the winner ends with an error, that error is raised. The blocking client takes only
         waits, which you pass uncalled: `agent.receive` or `functools.partial(agent.sleep, 3600)`.
 
+        A loser leaves its last message for the next `receive`, unless it has called `receive` again, or has begun a
+        write or a step with `effect_key` or `once_per` since it got the message.
+
         Example:
             name, value = agent.first(reply=reply, reminder=reminder)
 
@@ -2481,6 +2488,10 @@ class SyncAgent:
         Within the block, this object can write, and no run of the agent begins a step. If this program dies, the run
         continues after 10 s.
 
+        Writes that the run makes outside steps wait during the pause. Streams, transactions and outboxes don't wait, so
+        use them only inside steps. If this program freezes for 10 s, the run or a waiting worker takes the lease, and
+        later writes in the block raise `StaleOwner`.
+
         Example:
             with agent.pause():
                 agent.update({"limit": 100})
@@ -2505,6 +2516,9 @@ class SyncAgent:
         process was frozen, your own writes raise `StaleOwner` too.
 
         The agent doesn't have to exist yet, and reads need no lease. `Agent.run` and workers take the lease for you.
+
+        Wall clocks play no part, and a new leader gives each holder the full time again, so a lease may end late but
+        never early. Choose a `ttl_s` that is longer than a failover.
 
         Example:
             with agent.lease():
@@ -3859,7 +3873,7 @@ class SyncRunHandle(Generic[ResultT]):
         Args:
             force: end the runs at once, without their workers. Nothing is cleaned up.
             descendants: cancel all open descendants, including planned ones, even if this run has ended. This stops a
-                loop in which each run starts its successor.
+                loop in which each run starts its successor. Runs that a cleanup starts are spared without `force`.
 
         Raises:
             Unavailable: `BEHIND`, `descendants` is set and not all nodes are upgraded.
@@ -3898,6 +3912,8 @@ class SyncRunHandle(Generic[ResultT]):
 
     def output(self, *, after: int | str | None = None) -> SyncIterator[OutputEvent]:
         """Yield what the run emits, each event once and in order, until an event of the kind "end".
+
+        Readers connect to the cluster's leader, so adding nodes doesn't spread their load.
 
         Example:
             for event in run.output(after=last_event_id):

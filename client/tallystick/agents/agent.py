@@ -1070,7 +1070,8 @@ class Agent:
 
         Raises:
             Conflict: `STEP_AMBIGUOUS` or `STEP_FAILED`, if the arguments say `"raise"`.
-            Invalid: the effect happened, but its result is not JSON or too large; see `ResultNotStored` in the guide.
+            Invalid: the effect happened, but its result is not JSON or too large. The step fails with the error type
+                `ResultNotStored`, and is repeated only if a look-up function says that the effect did not happen.
             Refused: the change was refused. The step is completed.
             StaleOwner: another client holds the lease.
         """
@@ -1174,6 +1175,9 @@ class Agent:
         """Return a pool of threads whose tasks belong to the run, and to the step, that submitted them.
 
         The threads of an ordinary pool are outside the run, so their calls are not steps.
+
+        If the run is cancelled, each task gets `Cancelled` once. Unless the tasks catch it, the workflow's function
+        then gets it too. Tasks that the function submits after that are cleanup, and run as usual.
 
         Example:
             with agent.executor(8) as pool:
@@ -1467,6 +1471,9 @@ class Agent:
         they have cleaned up. If the winner ends with an error, that error is raised. The blocking client takes only
         waits, which you pass uncalled: `agent.receive` or `functools.partial(agent.sleep, 3600)`.
 
+        A loser leaves its last message for the next `receive`, unless it has called `receive` again, or has begun a
+        write or a step with `effect_key` or `once_per` since it got the message.
+
         Example:
             name, value = await agent.first(reply=reply, reminder=reminder)
 
@@ -1636,6 +1643,10 @@ class Agent:
         Within the block, this object can write, and no run of the agent begins a step. If this program dies, the run
         continues after 10 s.
 
+        Writes that the run makes outside steps wait during the pause. Streams, transactions and outboxes don't wait, so
+        use them only inside steps. If this program freezes for 10 s, the run or a waiting worker takes the lease, and
+        later writes in the block raise `StaleOwner`.
+
         Example:
             async with agent.pause():
                 await agent.update({"limit": 100})
@@ -1662,6 +1673,9 @@ class Agent:
         process was frozen, your own writes raise `StaleOwner` too.
 
         The agent doesn't have to exist yet, and reads need no lease. `Agent.run` and workers take the lease for you.
+
+        Wall clocks play no part, and a new leader gives each holder the full time again, so a lease may end late but
+        never early. Choose a `ttl_s` that is longer than a failover.
 
         Example:
             async with agent.lease():

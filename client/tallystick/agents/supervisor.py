@@ -332,6 +332,13 @@ def supervise(
 ) -> Supervisor:
     """Run these agents here whenever their leases are free: `async with tallystick.supervise(...) as supervisor`.
 
+    If a program raises an exception, it is started again after a pause that grows from 0.1 s to 30 s, and the named
+    step that failed gets another attempt. If the lease is lost, the supervisor cancels the program and waits for the
+    lease again. A program that returns is done, but a supervisor that starts later runs it again.
+
+    A supervisor runs up to 1,000 agents on one event loop. Move long computations to a thread or a process, or the
+    leases won't be renewed in time.
+
     Example:
         async def migrate(agent, lease):
             snap = await agent.rehydrate()
@@ -342,7 +349,7 @@ def supervise(
 
     Args:
         programs: the program of each agent, by name; called with the `Agent`, and with its `Lease` if it has a second
-            parameter. It is started again when it raises, not when it returns.
+            parameter.
         ttl_s: duration of the leases: how long an agent whose process died is down before it runs elsewhere.
         grace_s: how long a cancelled program may take to end.
         max_failures: number of failures in a row after which an agent is given up; None for no limit. A failure after

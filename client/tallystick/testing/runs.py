@@ -84,6 +84,10 @@ def run(
     A plain function gets an agent that has only steps and questions. A workflow gets a whole agent, on a temporary node
     whose clock skips its sleeps and timeouts. Failed steps are retried without a pause.
 
+    A sleep inside a step takes its real time. Child runs work if the workflow's module defines or imports their
+    workflows. If you pass a blocking workflow an argument that can't be stored unchanged, such as a mock, it gets that
+    object, and its agent has only steps and questions.
+
     Example:
         def test_support():
             run(support, [{"id": 7, "text": "Hello"}], answers={"Send to ticket 7?": True})

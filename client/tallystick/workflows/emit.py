@@ -35,6 +35,9 @@ def emit(value: object) -> Emitted:
     result of the step that emitted it. If that step is attempted again, readers first get a `"reset"` event, so that
     they can drop the output of the earlier attempt. They also get one if the step fails for good.
 
+    A step that is cancelled keeps its output, unless a step around it fails. If an outer step is attempted again, the
+    output of a finished inner step is reset and sent again, unless it has more than a few thousand values or 512 KiB.
+
     Outside a workflow, the call does nothing. Async code may await it, which lets other tasks run.
 
     Example:
@@ -53,6 +56,9 @@ def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None
     """Add figures, such as tokens or cost, to the current step. Outside a workflow it does nothing.
 
     `RunInfo.usage` has the sums of a run and its children. Attempts that fail count too, since they were paid for.
+
+    Each run in a chain of successors has the sums of all the runs after it. If you delete an agent in the middle,
+    earlier runs that have ended keep their sums, but may miss what is used from then on.
 
     Example:
         tallystick.usage(reply.usage, dollars=0.002)

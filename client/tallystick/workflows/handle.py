@@ -132,7 +132,7 @@ class RunHandle(Generic[ResultT]):
         Args:
             force: end the runs at once, without their workers. Nothing is cleaned up.
             descendants: cancel all open descendants, including planned ones, even if this run has ended. This stops a
-                loop in which each run starts its successor.
+                loop in which each run starts its successor. Runs that a cleanup starts are spared without `force`.
 
         Raises:
             Unavailable: `BEHIND`, `descendants` is set and not all nodes are upgraded.
@@ -208,6 +208,8 @@ class RunHandle(Generic[ResultT]):
 
     async def output(self, *, after: int | str | None = None) -> AsyncGenerator[OutputEvent, None]:
         """Yield what the run emits, each event once and in order, until an event of the kind "end".
+
+        Readers connect to the cluster's leader, so adding nodes doesn't spread their load.
 
         Example:
             async for event in run.output(after=last_event_id):
