@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tallystick.runs.permits import Permit
 
 AROUND: Final[ContextVar[tuple[Permit, ...]]] = ContextVar("tallystick_permits", default=())
-"""The permits of the steps and blocks around the running code, the outermost first."""
+"""The permits of the steps, tools and blocks around the running code, the outermost first."""
 
 BLOCK: Final = "/block"
 """Ends the name of a block's permit, which must outlast the step that stores its entry."""

@@ -160,7 +160,8 @@ class Permits:
                 if error.reason is not Reason.RUN_CIRCLE or not await self._let_blocks_end(permit, call):
                     raise
                 await self._queue_for(permit, call)
-        self._spare_threads.holding_scopes.update(scope.chain if permit.can_move else ())  # `AROUND` lacks these.
+        if permit.can_move:  # LangChain queues the job of a blocking model from the code around the call.
+            self._spare_threads.holding_scopes.update(scope.chain)
 
     def lend(self, call: Call) -> Look | None:
         """Free the permit of a tool that only waits in this call, and return the function that takes it again."""
@@ -211,11 +212,9 @@ class Permits:
         self._give_up(permit)
 
     @contextmanager
-    def awaiting(self, runs: Sequence[int], call: Call | None = None) -> Iterator[None]:
+    def awaiting(self, runs: Sequence[int]) -> Iterator[None]:
         """Report to the node that the code waits for these runs under its permits."""
         held = [each for each in AROUND.get() if each.owner is self and each.is_held and each.limit.concurrency]
-        of_calls = [self._taken.get(each.inside) for each in call.caller.scope.chain] if call else []
-        held += [each for each in of_calls if each and each not in held]  # `AROUND` lacks those of a graph's tools.
         for permit in held:
             permit.awaited.update(runs)
             self._send_waits(permit)

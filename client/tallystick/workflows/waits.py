@@ -123,7 +123,7 @@ class Waits:
             tasks.append(asyncio.create_task(self.sleep_until(wait.until_unix_ms)))
         permits, call, is_endless = self._replay.permits, wait.inner_call, wait.until_unix_ms is None
         take_back = permits.lend(call) if permits and call and not wait.is_inside else None
-        awaiting = permits.awaiting(wait.runs, call) if permits and wait.runs and is_endless else nullcontext()
+        awaiting = permits.awaiting(wait.runs) if permits and wait.runs and is_endless else nullcontext()
         try:
             with awaiting, self._suspension.waiting(wait) as interrupt:
                 self._cancellation.interrupt_waits()

@@ -12,7 +12,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
-from tests.simulated.workflows.harness import simulated
+from tests.simulated.workflows.harness import has_status, simulated
 from tests.wait import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -243,5 +243,34 @@ async def test_the_child_of_a_waiting_tool_gets_its_permit(cluster, client):
 async def test_a_deadlock_of_a_tool_that_gathers_its_children_is_reported(cluster, client):
     async with client.worker(tools_turn, asks_in_child):
         run = await client.agent("a").start(tools_turn, "delegates", 3)
+        with pytest.raises(tallystick.Conflict, match="would wait forever"):
+            await run.result(timeout_s=60)
+
+
+@tallystick.workflow
+async def asks_later(_agent):
+    await asyncio.sleep(10)
+    return await ask_sdk()
+
+
+@tool
+async def runs_inline(order: int) -> str:
+    """Execute a child that needs the tool's own limit."""
+    return await tallystick.current_run().client.agent("child").run(asks_later)
+
+
+@tool
+async def nests(order: int) -> str:
+    """Call a step that needs the tool's own limit."""
+    return await ask_sdk()
+
+
+@pytest.mark.parametrize(("name", "is_elsewhere"), [("nests", False), ("runs_inline", False), ("runs_inline", True)])
+@simulated()
+async def test_a_deadlock_under_the_permit_of_a_tool_is_reported(cluster, client, name, is_elsewhere):
+    async with client.worker(tools_turn, asks_later):
+        if is_elsewhere:  # As after a crash, the child's worker knows nothing of the tool.
+            await has_status(await client.agent("child").start(asks_later), "running")
+        run = await client.agent("a").start(tools_turn, name, 1)
         with pytest.raises(tallystick.Conflict, match="would wait forever"):
             await run.result(timeout_s=60)

@@ -39,6 +39,7 @@ class GraphPermits(BaseCallbackHandler):
         self._run = run
         self._permits = cast("Permits", permits_of(run))
         self._wanted: dict[UUID, _Wanted] = {}
+        self._of_scope: dict[Scope, Permit] = {}
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -53,13 +54,16 @@ class GraphPermits(BaseCallbackHandler):
         self, run_id: UUID, limit: StepLimit, scope: Scope, on_taken: Callable[[], None], can_move: Callable[[], bool]
     ) -> None:
         """Record that a call needs a permit. A thread waits here, since LangChain would ignore a coroutine's error."""
-        outer = [each.permit for each in list(self._wanted.values()) if each.scope in scope.chain]
         key, units = limit.key_and_units({})
-        permit = Permit(self._permits, limit.limit, key, units, scope.inside, around=(*AROUND.get(), *outer))
-        permit.can_move = can_move
+        permit = Permit(self._permits, limit.limit, key, units, scope.inside, around=self.around(scope))
+        self._of_scope[scope], permit.can_move = permit, can_move
         self._wanted[run_id] = _Wanted(permit, scope, on_taken, running_loop() is None)
         if running_loop() is not self._run.loop:
             run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._take(run_id=run_id))
+
+    def around(self, scope: Scope) -> tuple[Permit, ...]:
+        """Return the permits around the running code, including those of the graph's calls around its scope."""
+        return tuple(dict.fromkeys([*AROUND.get(), *filter(None, map(self._of_scope.get, scope.chain))]))
 
     def has_missed(self, run_id: UUID) -> bool:
         """Return whether a call runs without its permit, as a blocking call on the event loop does."""
@@ -72,6 +76,7 @@ class GraphPermits(BaseCallbackHandler):
     def end(self, run_id: UUID) -> None:
         """Release the permit of a call, if it has one."""
         if wanted := self._wanted.pop(run_id, None):
+            del self._of_scope[wanted.scope]
             self._permits.release(wanted.permit)
 
     async def _take(self, *_: Any, run_id: UUID, **_event: Any) -> None:

@@ -40,6 +40,7 @@ from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_shape import due_nodes
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
+from tallystick.runs.limit_block import AROUND
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
@@ -384,6 +385,8 @@ class GraphTasks(BaseCallbackHandler):
         part = self._parts.get(getattr(config.get("callbacks"), "parent_run_id", None))
         if part is None and _NS in (metadata := config.get("metadata") or {}):  # The code has replaced the callbacks.
             part = self._parts.get(metadata[_NS]) or self._task(entered, metadata, is_watched=False)
+        if part and self._permits:  # A tool has a context of its own, which the callbacks can't reach.
+            AROUND.set(self._permits.around(part.scope))
         return _innermost(part or self._root, entered)
 
     def _caller(self, event: Mapping[str, Any]) -> tuple[Part, Scope]:
