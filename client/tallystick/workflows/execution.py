@@ -194,10 +194,10 @@ class Execution:
         for watcher in watchers:
             watcher.add_done_callback(partial(self._on_watcher_end, asyncio.current_task()))
         try:
-            with suppress(Suspended), self.suspension.reaching_store(), watching_threads():
+            renewed = self._agent_log.fence.renewed_in_step
+            with suppress(Suspended), self.suspension.reaching_store(), watching_threads(), renewed(WORKFLOW):
                 await self._load()
-                with self._agent_log.fence.renewed_in_step(WORKFLOW):
-                    await self._end(*await self._run_code())
+                await self._end(*await self._run_code())
             with suppress(TallystickError):
                 if self._writer.token and self._writer.unchecked and await self._is_gone():
                     self._writer.warn_of_unchecked()

@@ -9,6 +9,7 @@ import time
 import pytest
 
 import tallystick
+from tallystick.workflows.execution import Execution
 from tests.wait import until_sync
 
 TTL_S = 4.0
@@ -50,3 +51,20 @@ def test_the_lease_is_kept_while_a_step_blocks_but_not_beyond_its_time_limit(tmp
     with tallystick.sync.connect(store, timeout_s=60) as watcher:
         asyncio.run(main())
     until_sync(lambda: "tallystick watchdog" not in {thread.name for thread in threading.enumerate()})
+
+
+@pytest.mark.long
+async def test_the_lease_is_kept_if_the_loop_is_blocked_while_a_workflow_is_loaded(tmp_path, monkeypatch):
+    async def blocked_load(execution):
+        monkeypatch.setattr(Execution, "_load", load)
+        time.sleep(1.5 * TTL_S)  # noqa: ASYNC251
+        await load(execution)
+
+    @tallystick.workflow
+    async def loaded_late(agent):
+        return agent.epoch
+
+    load = Execution._load
+    monkeypatch.setattr(Execution, "_load", blocked_load)
+    async with tallystick.connect(tmp_path / "agents", timeout_s=60) as client:
+        assert await client.agent("a").run(loaded_late, ttl_s=TTL_S) == 1
