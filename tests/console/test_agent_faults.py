@@ -1,13 +1,10 @@
 """The agent page without rights or nodes, with nodes of the released version, and when its log goes or is large."""
 
 import contextlib
-import io
 import os
 import re
 import subprocess
 import sys
-import tarfile
-from pathlib import Path
 
 import pytest
 from playwright.sync_api import expect
@@ -20,6 +17,7 @@ from tallystick_node.console.paths import agent_path, overview_path
 from tests.console.harness import Console, Tab
 from tests.console.test_actions import begin, button, finish
 from tests.console.test_agent_page import expect_seq, lists_of, log_path, point_of, show
+from tests.support.releases import unpack_release
 from tests.wait import until_sync
 
 RELEASED = "d1c630b"
@@ -235,18 +233,11 @@ def test_a_state_of_the_largest_size_is_shown_compared_and_edited_in_parts(tab, 
 @pytest.fixture
 def released_node(tmp_path):
     """The address of a node of the released version, which runs from its commit."""
-    archive = ["git", "-C", Path(__file__).parents[2], "archive", RELEASED, "client", "node"]
-    source = subprocess.run(archive, capture_output=True, check=False)
-    if source.returncode:
-        pytest.skip(f"commit {RELEASED}, the released version, is not in this clone")
-    with tarfile.open(fileobj=io.BytesIO(source.stdout)) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
-        files.extractall(tmp_path)  # noqa: S202 - the filter is set above
+    environment = {"PATH": os.environ["PATH"], **unpack_release(RELEASED, tmp_path)}
     addresses = FreeAddresses()
     address, peer = next(addresses), next(addresses)
     flags = ["--node-id=a", "--cluster-id=old", "--data-folder=data", f"--member=a={peer},{address}"]
     flags += [f"--client-address={address}", f"--peer-address={peer}"]
-    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": os.pathsep.join(("client", "node"))}
     command = [sys.executable, "-m", "tallystick_node.cli", "serve", *flags]
     with contextlib.closing(addresses), subprocess.Popen(command, cwd=tmp_path, env=environment) as node:
         try:

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
-import subprocess
 from collections import defaultdict
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
@@ -16,6 +13,7 @@ import tallystick
 from tallystick.testing.ports import FreeAddresses
 from tallystick_node.versions import Since
 from tests.released.nodes import Nodes
+from tests.support.releases import unpack_release
 from tests.wait import WITHIN_S, until
 
 RELEASED = "941b81f5"
@@ -40,15 +38,11 @@ async def paying_after_upgrade(agent, calls=2):
 
 @pytest.fixture
 def old_nodes(tmp_path):
-    archive = ["git", "-C", Path(__file__).parents[3], "archive", RELEASED, "client", "node"]
-    if (source := subprocess.run(archive, capture_output=True, check=False)).returncode:
-        pytest.skip(f"commit {RELEASED}, the released version, is not in this clone")
-    unpack = ["tar", "-xC", tmp_path]
-    subprocess.run(unpack, input=source.stdout, check=True)
+    variables = unpack_release(RELEASED, tmp_path)
     with closing(FreeAddresses()) as free:
         nodes, addresses = Nodes(tmp_path, cluster_id="limits", flags=["--no-contexts"]), defaultdict(free.__next__)
         nodes.address = lambda node_id, what=0: addresses[node_id, what]
-        nodes.variables = {each: {"PYTHONPATH": os.pathsep.join(("client", "node"))} for each in nodes.ids}
+        nodes.variables = dict.fromkeys(nodes.ids, variables)
         try:
             nodes.start()
             nodes.wait()
