@@ -216,6 +216,7 @@ def _serve(tables: Tables, queue: bytes, now: int, latest: Permit | None = None)
     for offer in (offers := rows.in_state(queue, PermitState.OFFERED, limits.RUNS_WOKEN_AT_ONCE)):
         if _has_lapsed(offer, now):
             _pass_over(tables, offer, now)
+            times = _after_lapse(times, offer, now)
         due.append(_lapses_unix_ms(offer))
     due = [each for each in due if each > now] or [now] * (len(offers) == limits.RUNS_WOKEN_AT_ONCE)
     while waiters := rows.in_state(queue, PermitState.WAITING, 1):
@@ -295,6 +296,15 @@ def _after_grant(times: QueueTimes, permit: Permit, at_unix_us: int) -> QueueTim
     recent.append((at_unix_ms, earlier + permit.units))
     kept_until_unix_ms = at_unix_ms + max(permit.period_ms, _cost_us(permit.units, permit) // 1000)
     return QueueTimes(times.queue, at_unix_us, permit.units, kept_until_unix_ms, recent=tuple(recent))
+
+
+def _after_lapse(times: QueueTimes, offer: Permit, now: int) -> QueueTimes:
+    """Take back the last grant if it was this offer and still delays the next one, since no call has used it."""
+    is_last = times.units == offer.units and times.granted_unix_us <= offer.since_unix_ms * 1000 < now * 1000
+    if not (is_last and times.recent) or times.granted_unix_us + _cost_us(offer.units, offer) <= now * 1000:
+        return times
+    *earlier, (at_unix_ms, units) = times.recent
+    return times._replace(units=0, recent=(*earlier, (at_unix_ms, units - offer.units)))
 
 
 def _cost_us(units: int, judged: Permit) -> int:
