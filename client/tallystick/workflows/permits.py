@@ -26,7 +26,6 @@ from tallystick.workflows.waits import Waits
 
 _PATIENCE_PER_CALL_S: Final = 0.005
 """A run waits on its worker this long for each call that it would have to replay, so a long loop stays linear."""
-_BEFORE_LOOK_S: Final = 0.001
 _FEW_WAITS: Final = 8
 """On a full worker, a run with so few waits for permits is suspended, though it may be replayed for each of them."""
 
@@ -137,9 +136,8 @@ class WorkflowPermits(Permits):
 
     async def _look_if_awake(self, look: Look) -> None:
         """Open no stream for a run that is suspended at once, as each run of a backlog is."""
-        await asyncio.sleep(_BEFORE_LOOK_S)
         with suppress(Suspended):
-            await self._suspension.check_not_over()
+            await self._suspension.check_stays_awake()
             await look()
 
     async def _continue(self, call: Call) -> None:
@@ -149,7 +147,7 @@ class WorkflowPermits(Permits):
 
     def _patience_s(self, usual_s: float) -> float | None:
         """Return how long the run keeps its worker while it only waits, or None if it is not to be suspended."""
-        if self._stuck_blocks():
+        if not self._lines or self._stuck_blocks():
             return usual_s
         count, most = self._suspension.waits_at_limits, _FEW_WAITS if self._suspension.is_pressed else 1
         has_other_waits = len(self._suspension.waits) > count
@@ -160,7 +158,11 @@ class WorkflowPermits(Permits):
             return None
         if self._run.replay.skips_pauses or (has_other_waits and len(self._steps) <= 1) or not count:
             return usual_s
-        return None if count > most else _PATIENCE_PER_CALL_S * (len(self._scope.asked) - 1)
+        replay_s = _PATIENCE_PER_CALL_S * (len(self._scope.asked) - 1)
+        if count <= most:
+            return replay_s
+        # One of the other waits may be inside the block that has the permit, and can take days.
+        return usual_s + replay_s if has_other_waits and all(each.is_behind_block for each in self._wakeable) else None
 
     async def _send_after(self, earlier: asyncio.Task[None] | None, send: Look) -> None:
         with suppress(Suspended), self._suspension.calling(self._scope):  # The run is not suspended before it is sent.

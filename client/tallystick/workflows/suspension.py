@@ -121,6 +121,8 @@ class Suspension:
         self._steps_changed: asyncio.Event | None = None
         self._awake_looks = 0
         self._idle_timer: asyncio.TimerHandle | None = None
+        self._decided: asyncio.Event | None = None
+        """Exists while the idle timer is due at once."""
 
     @property
     def needs_worker(self) -> bool:
@@ -188,6 +190,12 @@ class Suspension:
             await asyncio.wait([self.suspending, self.over], return_when=asyncio.FIRST_COMPLETED)
         if self.over.done():
             raise suspended()
+
+    async def check_stays_awake(self) -> None:
+        """Do the same, but first wait for the decision if the run is about to be suspended."""
+        while self._decided:
+            await self._decided.wait()
+        await self.check_not_over()
 
     async def hold(self, scope: Scope) -> Suspended:
         """Keep the code around a call from going on, and return what the call raises once the run is suspended."""
@@ -352,12 +360,14 @@ class Suspension:
         """Start the time after which the run is suspended, or stop it if the code is doing something."""
         if self._idle_timer is not None:
             self._idle_timer.cancel()
+            self._mark_decided()
         self._idle_timer, self._awake_looks = None, 0
         is_idle = 0 < self.calls - self._queued == self._held + len(self.waits) - len(self._inner_waits)
         if is_idle and self.suspending is None and not (self.over.done() or self._on_hold):
             adjust = None if self.is_handed_back else self.patience_at_limits
             if (patience_s := adjust(self._patience_s) if adjust else self._patience_s) is not None:
                 self._idle_timer = self._loop.call_later(patience_s, self._begin_suspending)
+                self._decided = None if patience_s > 0 else asyncio.Event()
         # A run that keeps its worker may be waiting behind a block of its own former code.
         if self.after_replay and self._behind_blocks and not (self._idle_timer or self.is_handed_back):
             self._idle_timer = self._loop.call_later(self._patience_s, self._end_replay)
@@ -374,7 +384,13 @@ class Suspension:
         else:
             self._changed()
 
+    def _mark_decided(self) -> None:
+        if self._decided:
+            self._decided.set()
+            self._decided = None
+
     def _begin_suspending(self) -> None:
+        self._mark_decided()
         is_at_work = self._code.may_continue()
         if is_at_work and not self.is_handed_back:
             self._stay_awake()

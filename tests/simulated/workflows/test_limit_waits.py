@@ -395,3 +395,42 @@ async def test_a_run_that_is_suspended_at_once_does_not_watch_its_place(cluster,
         for run in [await client.agent(name).start(locking, "key") for name in "ab"]:
             await run.result(timeout_s=60)
     assert happened == ["key", "key"]
+
+
+@tallystick.workflow
+async def asking_beside_steps(agent):
+    async def block():
+        async with agent.limit(MUTEX, key="a"):
+            await agent.ask("Continue?")
+
+    await asyncio.gather(block(), locked("a"), locked("a"))
+
+
+@simulated()
+async def test_a_block_that_asks_beside_steps_with_its_limit_is_suspended(cluster, client, called):
+    async with client.worker(asking_beside_steps):
+        run = await client.agent("a").start(asking_beside_steps)
+        await cluster.sleep(30)
+        assert (await run.status(), called["SuspendRun"], happened) == ("waiting", 1, [])
+        await client.answer((await anext(client.questions())).id, value=True)
+        await run.result(timeout_s=60)
+    assert happened == ["a", "a"]
+
+
+@tallystick.step(limit=Limit("seldom", rate=10, per_s=60), limit_units=10)
+async def seldom():
+    return asyncio.get_running_loop().time()
+
+
+@tallystick.workflow
+async def slow_to_replay(agent):
+    await asyncio.sleep(3)
+    return await seldom()
+
+
+@simulated()
+async def test_a_turn_that_was_missed_does_not_count_for_the_rate(cluster, client):
+    async with client.worker(slow_to_replay):
+        runs = [await client.agent(name).start(slow_to_replay) for name in "abc"]
+        times = sorted([await run.result(timeout_s=300) for run in runs])
+    assert all(59.8 < later - earlier < 66 for earlier, later in itertools.pairwise(times))
