@@ -469,7 +469,7 @@ class StartRunRequest(_message.Message):
     for_run: _builtins.str
     """the token of the run that writes this; refused as StaleOwner if that run is gone"""
     budget: _builtins.bytes
-    """a JSON object with amounts of usage; empty: the run gets that of its first claim"""
+    """a JSON object with amounts of usage; empty: the run gets one from a claim"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -1503,7 +1503,7 @@ class ClaimRunsRequest(_message.Message):
 
     @_builtins.property
     def budgets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """none, or one for each workflow; for new runs that were started without a budget"""
+        """none, or one for each workflow; for runs that have no budget yet"""
 
     def __init__(
         self,

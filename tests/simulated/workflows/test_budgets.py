@@ -384,3 +384,21 @@ async def test_a_call_that_a_budget_cannot_count_is_refused(cluster, client, fig
     with pytest.raises(tallystick.Invalid, match=refusal) if refusal else nullcontext():
         await client.agent("a").run(counting_in_child.with_options(budget={figure: 5}), price, tokens)
     assert happened == ["paid"]
+
+
+@pytest.mark.parametrize(("own", "declared", "paid"), [(None, 1, 2), (None, 3, 3), ({}, 1, 5), ({"dollars": 4}, 1, 4)])
+@simulated()
+async def test_a_run_that_began_without_a_budget_gets_that_of_a_deploy(cluster, client, own, declared, paid):
+    async def pausing(agent):
+        for number in range(5):
+            await paid_call(1)
+            if number == 1:
+                await agent.receive()
+
+    async with client.worker(old := tallystick.workflow(pausing)):
+        run = await client.agent("a").start(old if own is None else old.with_options(budget=own))
+        await has_status(run, "waiting")
+    async with client.worker(tallystick.workflow(pausing, budget={"dollars": declared})):
+        await client.agent("a").send("continue")
+        await has_status(run, "done" if paid == 5 else "cancelled")
+    assert happened.count("paid") == paid

@@ -87,7 +87,7 @@ class StartRun:
         fingerprint: identifies the run, if `arguments` has further keys that don't.
         has_marks: the run may get marks, and the token of a child follows from that of its parent.
         reserves: the caller executes the run itself, so workers leave it alone for some time whenever it is ready.
-        budget: as in `Budget.text`. If it is empty, the run gets the budget of its first claim.
+        budget: as in `Budget.text`. If it is empty, the run gets the budget of the first claim that has one.
     """
 
     time_unix_ms: int
@@ -449,6 +449,10 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
         )
     late = [run for run in ready if 0 < run.deadline_unix_ms <= until_unix_ms]
     events += cancel_runs(tables, late, Cancel.TIMEOUT, now, is_forced=False)
+    for run in ready if command.budgets else ():
+        if (text := command.budgets[command.workflows.index(run.workflow)]) and rows.budget(run.number) is None:
+            # The run began before its workflow declared a budget.
+            events += budgets.change(tables, find_run(tables, run.target, run.id), text, now)
     return Applied(RunsResult(tuple(rows.claimed(work, command.holder, command.claim))), tuple(events))
 
 
