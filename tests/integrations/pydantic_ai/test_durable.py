@@ -145,20 +145,25 @@ def test_a_streamed_run_suspends_and_its_handler_gets_each_event_once():
     assert set(world.begun.values()) == {1}
 
 
-def test_a_stream_with_an_output_tool_is_refused_early_unless_it_is_in_a_step():
-    async def count_in_stream():
-        async with Agent("test", name="clerk", capabilities=[TallystickDurability()]).run_stream(
-            "go", output_type=int
-        ) as run:
-            return await run.get_output()
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("streams", [True, False])
+def test_a_streamed_run_continues_after_text_with_a_tool_call(streams):
+    async def reply(messages, _info):
+        yield "Paid." if len(messages) > 1 else "One moment."
+        if len(messages) == 1:
+            yield {1: DeltaToolCall("pay", '{"amount": 9}')}
 
-    async def body(_):
-        with pytest.raises(tallystick.Invalid, match="run_stream and an output tool"):
-            await count_in_stream()
-        return await tallystick.step(count_in_stream)()
+    async def body(agent):
+        options = {"tools": [scenario.pay], "capabilities": [TallystickDurability(stream=streams)]}
+        async with Agent(FunctionModel(stream_function=reply), name="clerk", **options).run_stream("go") as result:
+            output = await result.get_output()
+            seen.append(result.all_messages_json())
+            assert seen[0] == seen[-1]
+            await agent.update({"messages": json.loads(seen[-1])})
+        return output
 
-    assert execute(body) == 0
-    assert sum("model/" in each.name for each in PROGRAM["steps"]) == 1
+    seen = []
+    assert (execute(body), len(seen), [*world.bank.values()]) == ("Paid.", 2, [9])
 
 
 def test_several_turns_of_one_run_are_saved_once_each():
@@ -381,7 +386,7 @@ def test_runs_with_equal_prompts_for_two_customers_do_not_swap():
 
 
 @pytest.mark.long(keep=1)
-@pytest.mark.parametrize(("is_streamed", "output_type"), [(False, int), (False, str), (True, str)])
+@pytest.mark.parametrize(("is_streamed", "output_type"), [(False, int), (False, str), (True, int), (True, str)])
 def test_a_replay_has_the_same_messages(is_streamed, output_type):
     seen, in_hooks = [], set()
 

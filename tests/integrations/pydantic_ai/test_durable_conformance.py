@@ -52,6 +52,10 @@ class Engine:
 
 @pytest.mark.slow
 class TestConformance(DurableEngineSuite):
+    @pytest.fixture(autouse=True)
+    def _fail_without_extras(self, monkeypatch):
+        monkeypatch.setenv("PYDANTIC_AI_REQUIRE_CONFORMANCE_EXTRAS", "1")  # `versions.toml` installs them.
+
     @pytest.fixture
     def anyio_backend(self):
         return "asyncio"

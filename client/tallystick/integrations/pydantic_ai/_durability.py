@@ -62,6 +62,7 @@ class _AgentRun:
     streams: bool
     has_wrapped_node: bool = False
     is_run_stream: bool = False
+    has_tool_calls: bool = False
 
 
 _RUNNING: Final[ContextVar[_AgentRun | None]] = ContextVar("tallystick_pydantic_ai_loop", default=None)
@@ -123,10 +124,14 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     @property
     def has_wrap_run_event_stream(self) -> bool:
         running = _RUNNING.get()
-        return self._users_handler is not None or (running is not None and running.streams)
+        return self._users_handler is not None or (running is not None and (running.streams or running.is_run_stream))
 
     def wrap_run_event_stream(self, ctx: RunContext[Any], *, stream: AsyncIterable[AgentStreamEvent]) -> Any:
-        return super().wrap_run_event_stream(ctx, stream=stream) if self._users_handler else stream
+        events = super().wrap_run_event_stream(ctx, stream=stream) if self._users_handler else stream
+        if (running := _RUNNING.get()) and running.is_run_stream:
+            # If `run_stream` ended at this reply, no hook could restore the times of its tool results in a replay.
+            return (each async for each in events if each.event_kind != "final_result" or not running.has_tool_calls)
+        return events
 
     def get_durable_operation_backend(self) -> durable.DurableOperationBackend[Any]:
         return _Backend(self.name, self._loop_options)
@@ -193,7 +198,10 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     async def wrap_node_run(self, ctx: RunContext[Any], *, node: Any, handler: Any) -> Any:
         if running := _RUNNING.get():
             running.has_wrapped_node = True
-        return await super().wrap_node_run(ctx, node=node, handler=handler)
+        after = await super().wrap_node_run(ctx, node=node, handler=handler)
+        if running and running.is_run_stream and Agent.is_end_node(after):  # The caller gets the messages early.
+            restore_stamps(running.loop, -1, ctx.messages[-1:], "timestamp")
+        return after
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         """Pydantic AI documents that only `run_stream` calls this hook before `wrap_node_run`."""
@@ -205,10 +213,6 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         if (loop := _loop_of(self.name, ctx)).scope:  # Hooks and tools may pass the messages to steps.
             requests = takewhile(lambda each: each.kind == "request", reversed(ctx.messages))
             restore_stamps(loop, ctx.run_step, requests, "timestamp")
-            is_replayed_stream = (running := _RUNNING.get()) and running.is_run_stream and not loop.scope.inside
-            if is_replayed_stream and request_context.model_request_parameters.output_tools:
-                # No hook gets the last message of such a run, so its times would differ in a replay.
-                raise unsupported(self.name, "run_stream and an output tool", "Use run, or call run_stream in a step")
         return await super().wrap_model_request(ctx, request_context=request_context, handler=handler)
 
     async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:
@@ -326,6 +330,8 @@ class _Step:
         if isinstance(reply := getattr(result, "response", result), ModelResponse):
             added = RunUsage(requests=1) + reply.usage
             loop.tool_calls.expect(ctx.run_step, range(len(reply.tool_calls)))
+            if running := _RUNNING.get():
+                running.has_tool_calls = bool(reply.tool_calls)
         _loops.tally(ctx.usage, added)
         return result
 
