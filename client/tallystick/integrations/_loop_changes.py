@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Final
 
 from tallystick._model.digests import digest_of
@@ -83,7 +83,7 @@ async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[obj
             raise refusal
 
     await answers.load()
-    scope.on_call, scope.on_key_read = check, partial(scope.report, "effect_key", scope.inside, uses_key=True)
+    scope.on_call = check
     result = await body()
     if refusal:  # The tool or its framework has caught it.
         raise refusal

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from itertools import pairwise
 from typing import Final, TypeAlias
 
 from tallystick._model.digests import digest_of
@@ -12,8 +13,8 @@ from tallystick._model.question_names import id_in_workflow, is_hold
 from tallystick.errors import Conflict
 from tallystick.runs.identity import ASK, ONCE, call_name
 from tallystick.runs.log import returning
-from tallystick.runs.notes import WAIT
-from tallystick.runs.questions import Question
+from tallystick.runs.notes import ASKED, WAIT
+from tallystick.runs.questions import Question, Questions
 from tallystick.runs.replay import Call, Replay
 from tallystick.runs.scope import Caller
 
@@ -40,6 +41,7 @@ class Asking:
     Args:
         agent: namespace, name and branch.
         token: that of a workflow's run; "" for a plain run.
+        people: has the stored questions; None in a test without a store.
 
     Attributes:
         has_asked: this execution may have stored a question.
@@ -53,8 +55,9 @@ class Asking:
         unix_ms: Callable[[], int],
         wait: WaitForAnswer,
         token: str = "",
+        people: Questions | None = None,
     ) -> None:
-        self.has_asked = self.has_own_ids = False
+        self.people, self.has_asked, self.has_own_ids = people, False, False
         self._agent, self._replay, self._unix_ms, self._wait, self._token = agent, replay, unix_ms, wait, token
 
     async def ask(self, caller: Caller, value: JSON, schema: JSON, timeout_s: float | None, own_id: str | None) -> JSON:
@@ -65,6 +68,7 @@ class Asking:
             question = self._question(call.name, value, schema)
             if own_id is not None:  # It outlives a plain run, but no workflow, where models and loops reuse their ids.
                 question = replace(question, id=own_id, run=question.run if self._token else "")
+            await self._note_steps(call, question)
             left_s = timeout_s if self._token else await self._time_left_s(call, timeout_s)
             return await self._replay.keep(call, await self._wait(call, question, left_s))
 
@@ -88,6 +92,16 @@ class Asking:
         self.has_asked = True
         question_id = id_in_workflow(self._token, name) if self._token else digest_of([agent, branch, name])[:_ID_CHARS]
         return Question(question_id, agent, branch, self._replay.run_name, value, schema, self._unix_ms())
+
+    async def _note_steps(self, call: Call, question: Question) -> None:
+        """For `lost_questions.py`, note which call leads from each step around a question towards it."""
+        steps, key, replay = call.caller.scope.chain[1:], digest_of(call.name), self._replay
+        is_in_adapter = any(each.on_call and each.id not in replay.asked_in for each in steps)
+        if steps and not (is_in_adapter or replay.notes.get(ASKED, key)):
+            way, had_key = [*(each.id for each in steps), key], [each.id for each in steps if each.has_read_key]
+            value = {"call": call.name, "id": question.id, "next": dict(pairwise(way)), "had_key": had_key}
+            replay.notes.add(ASKED, key, value, replay.cause)
+            await replay.notes.write()
 
     async def _time_left_s(self, call: Call, timeout_s: float | None) -> float | None:
         """Return what is left of a plain run's wait, which may have begun in an earlier execution."""

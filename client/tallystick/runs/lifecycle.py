@@ -175,7 +175,8 @@ class Runs:
             )
             if has_log and resume:
                 await self._load_lasting(replay, log, found, lease.start)
-            asking = Asking(self._key, replay, self._environment.unix_ms, lambda _, *asked: self._questions.ask(*asked))
+            people, unix_ms = self._questions, self._environment.unix_ms
+            asking = Asking(self._key, replay, unix_ms, lambda _, *asked: people.ask(*asked), people=people)
             run = Run(self._key, replay, asking, submit)
             run.given_agent, run.effect_seed = self._agent, self._writer.fence.effect_seed
             run.payer = child.payer() if child else None

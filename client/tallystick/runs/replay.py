@@ -53,7 +53,8 @@ from tallystick.runs.identity import (
 )
 from tallystick.runs.lasting import marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
-from tallystick.runs.notes import FAILURE, KEYED, WAIT, Note, Notes
+from tallystick.runs.lost_questions import call_with_answers
+from tallystick.runs.notes import ASKED, FAILURE, KEYED, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
 from tallystick.runs.retry import RetryPolicy, mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
@@ -210,6 +211,7 @@ class Replay:
         module, classes: those of the run's function and of its arguments, as in `Origin`.
 
     Attributes:
+        asked_in: by the id of a step, the notes about its questions in earlier executions.
         control: None for a run that is no workflow.
         permits: None until the code uses a limit.
         has_blocks: an earlier execution has entered a block of `Agent.limit`.
@@ -236,6 +238,7 @@ class Replay:
         self.stored: Final = StoredCalls(log)
         self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
         self.cause: Final = Origin(run_module=module, run_classes=classes).cause
+        self.asked_in: Final[dict[str, list[Note]]] = {}
         self.control: Control | None = None
         self.permits: Permits | None = None
         self.skips_pauses = self.has_races = self.has_blocks = False
@@ -259,6 +262,8 @@ class Replay:
                 self.origins.add(note.value["digest"], note.value["count"], Origin.of(note.value["origin"]), note.seq)
             elif note.kind == KEYED:
                 self._key_readers.add(note.value["step"])
+            for outer in note.value.get("next", ()) if note.kind == ASKED else ():
+                self.asked_in.setdefault(outer, []).append(note)
 
     # The path of a call
 
@@ -547,6 +552,8 @@ class Replay:
 
     async def _call_function(self, call: Call, inner: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
         cancels = 0 if self.control else cancels_of_task()
+        if inner.id in self.asked_in:
+            function = partial(call_with_answers, inner, call.label, function)
         try:
             result = await (self.control.attempt(call, inner, function) if self.control else function())
         except Exception as error:

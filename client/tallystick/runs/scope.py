@@ -88,6 +88,7 @@ class Scope:
         parents_place: in the scope of an inline child's call, it is shared by the runs that use limits there.
     """
 
+    has_read_key = False
     on_call: Callable[[Action], None] | None = None
     clock: StepClock | None = None
     parents_place: ParentsPlace | None = None

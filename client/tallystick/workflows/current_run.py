@@ -79,8 +79,11 @@ class CurrentRun:
             return scope.effect_key
         if not scope.run.effect_seed:
             raise Invalid("current_run().effect_key needs upgraded nodes. Give the step the parameter effect_key")
+        if scope.on_call:
+            scope.report("effect_key", scope.inside, uses_key=True)
         if scope.on_key_read:
             scope.on_key_read()
+        scope.has_read_key = True
         return hashlib.sha256(
             "\n".join([scope.run.effect_seed, *scope.run.agent[:2], scope.inside]).encode()
         ).hexdigest()[:_KEY_CHARS]

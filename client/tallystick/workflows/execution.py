@@ -163,7 +163,7 @@ class Execution:
         test = UNDER_TEST.get()
         answer = test.answer if test else lambda *args: self.waits.answer(*args)
         self._replay = self.replay_class(agent.name, name, self._agent_log, self.gate, runtime.rng, self._calls.guard)
-        asking = Asking(self.agent, self._replay, runtime.unix_ms, answer, stored.token)
+        asking = Asking(self.agent, self._replay, runtime.unix_ms, answer, stored.token, self._people)
         submit = blocking.submit if blocking else None
         self.run: Final = Run(self.agent, self._replay, asking, submit, workflow=workflow.name, execution=self)
         self._scope, self._code = Scope(self.run), Code(self.run, is_blocking=blocking is not None)

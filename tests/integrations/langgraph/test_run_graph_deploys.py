@@ -6,9 +6,11 @@ from itertools import pairwise
 import pytest
 from langchain_core.tools import tool
 from langgraph.graph import END, START, StateGraph
+from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, Send, interrupt
 
 import tallystick
+from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.test_run_graph import State, answer_next, charge, deploy, job, outcome, sequence
 from tests.simulated.workflows.harness import has_status
@@ -293,6 +295,125 @@ def test_the_subgraph_of_a_tool_does_not_skip_its_waiting_node():
 
     refused(graph("review"), graph("renamed"), "a subgraph of task/n0 no longer has")
     assert len(world.bank) == 1
+
+
+def in_tool(graph):
+    @tool
+    async def order():
+        """Take an order."""
+        await graph.ainvoke({"log": []})
+
+    async def call(_state):
+        return Send("tools", [{"name": "order", "args": {}, "id": "1", "type": "tool_call"}])
+
+    tools = ToolNode([order], handle_tool_errors=True)
+    return StateGraph(State).add_node(tools).add_conditional_edges(START, call).compile()
+
+
+def beside_another(graph):
+    async def node(state):
+        return await graph.ainvoke(await first.ainvoke(state))
+
+    first = path("idle")
+    return path("node", node=node)
+
+
+def looked_up(*graphs):
+    """Return a graph whose subgraph is no dependency that LangChain can list."""
+    return ordering(lambda: graphs[0].ainvoke({"log": []}))
+
+
+def sending(name):
+    async def send(state):
+        return Command(goto=Send(name, state))
+
+    builder = StateGraph(State).add_node(send).add_node(review).add_node(name, pay)
+    return builder.add_edge(START, "send").add_edge(START, "review").compile()
+
+
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize(
+    ("around", "old", "new"),
+    [
+        (in_tool, path("pay", "review"), path("review", "pay")),
+        (looked_up, parallel("idle"), parallel("idle", "renamed")),
+        (in_tool, path("review", "pay"), path("pay", "review")),
+        (in_tool, in_tool(path("pay", "review")), in_tool(path("review", "pay"))),
+        (in_tool, path("inner", inner=path("pay", "review")), path("inner", inner=path("review", "pay"))),
+        (beside_another, path("pay", "review"), path("review", "pay")),
+        (in_tool, parallel(["idle", "review"]), parallel(["review", "idle"])),
+        (looked_up, parallel("review"), path("idle")),
+        (looked_up, sending("pay"), sending("renamed")),
+    ],
+)
+def test_a_changed_subgraph_that_code_invokes_is_refused(around, old, new):
+    refused(around(old), around(new), "has stopped")
+    assert len(world.bank) == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("around", [in_tool, looked_up])
+def test_the_coming_nodes_of_a_tools_subgraph_may_change(around):
+    deploy(around(path("review", "again", "pay", again=review)))
+    outcome(job, answers=[lambda _: deploy(around(path("review", "added", "pay", "again", again=review))) or "a", "b"])
+    assert len(world.bank) == 1
+
+
+@pytest.mark.long
+def test_a_subgraph_that_is_looked_up_does_not_skip_its_join():
+    deploy(looked_up(parallel(["idle", "review"])))
+    with pytest.raises(tallystick.Invalid, match="node or join"):
+        outcome(job, answers=[lambda _: deploy(looked_up(parallel(["review", "idle"]))) or True])
+
+
+def routed(target):
+    async def route(state):
+        return END if len(state["log"]) > 1 else target
+
+    builder = StateGraph(State).add_sequence([pay, review]).add_edge(START, "pay")
+    return builder.add_conditional_edges("review", route, ["pay", END]).compile()
+
+
+def deferring():
+    builder = StateGraph(State).add_node(pay, defer=True).add_sequence([idle, review, ("last", idle)])
+    return builder.add_edge(START, "idle").add_edge("idle", "pay").compile()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("around", [in_tool, looked_up])
+@pytest.mark.parametrize(
+    ("graph", "rounds"), [(routed("pay"), 2), (deferring(), 1), (sending("pay"), 1), (parallel(["idle", "review"]), 1)]
+)
+def test_an_unchanged_subgraph_may_loop_defer_send_and_join(around, graph, rounds):
+    deploy(around(graph))
+    outcome(job, answers=["a"] * rounds)
+    assert len(world.bank) == rounds
+
+
+@tallystick.workflow(strict=True)
+async def rerouted_job(agent):
+    await run_graph(agent, routed("pay"), {"log": []})
+
+
+@pytest.mark.long
+def test_an_open_turn_keeps_its_routing_if_the_new_workflow_has_another_name():
+    async def scenario(_cluster, client):
+        deploy(routed(END))
+        async with client.worker(job):
+            await has_status(old := await client.agent("ann").start(job), "waiting")
+        async with client.worker(rerouted_job):
+            new = await client.agent("ann").start(rerouted_job)
+            await answer_next(client, old, "a")
+            with pytest.raises(TimeoutError):
+                await old.result(timeout_s=60)
+            assert len(world.bank) == 1
+            async with client.worker(job):
+                assert await old.result() == ["a"]
+            await answer_next(client, new, "b")
+            await new.result()
+
+    simulate(scenario)
+    assert len(world.bank) == 2
 
 
 def test_a_finished_subgraph_with_sends_and_a_deferred_node_is_not_refused():

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
-from langgraph.checkpoint.base import CheckpointTuple
+from langchain_core.runnables import RunnableLambda
+from langgraph.checkpoint.base import Checkpoint, CheckpointTuple
 from langgraph.checkpoint.serde.types import TASKS
 from langgraph.constants import START
 from langgraph.graph.state import CompiledStateGraph
@@ -13,6 +15,7 @@ from langgraph.types import Send
 Shape: TypeAlias = dict[str, dict[str, Any]]
 """For `START` and each node, its `next` nodes, the `joins` that it waits for, and the `inner` shape of its subgraph."""
 
+DEPLOY_EARLIER: Final = "Deploy the earlier graph and retry the run, or send the message again in a new run"
 _DUE: Final = "branch:to:"
 
 
@@ -38,14 +41,40 @@ def shape_of(graph: object) -> Shape:
     }
 
 
+def graphs_called_by(graphs: list[Any], node: str, tool: str) -> list[Any]:
+    """Return the graphs that LangChain lists as dependencies of a node of these graphs, or of one of its tools."""
+    builders = [each.builder for each in graphs if isinstance(each, CompiledStateGraph)]
+    found: list[Any] = [each.nodes[node].runnable for each in builders if node in each.nodes]
+    for each in found:
+        inner = [getattr(each, "tools_by_name", {}).get(tool), getattr(each, "bound", None)]
+        for function in filter(None, (getattr(each, name, None) for name in ("func", "afunc", "coroutine"))):
+            with suppress(Exception):  # LangChain reads the attributes that the function names, which can fail.
+                inner += RunnableLambda(function).deps
+        found.extend(new for new in inner if id(new) not in map(id, found))
+    return [each for each in found if isinstance(each, CompiledStateGraph)]
+
+
 def due_nodes(found: CheckpointTuple | None) -> set[str]:
     """Return the nodes at which a checkpoint continues, and those to which its finished tasks lead."""
-    if found is None:
-        return set()
-    values = [*found.checkpoint["channel_values"].items(), *(each[1:] for each in found.pending_writes or ())]
+    values = _values(found) if found else []
+    return _sent_to(values) | {name.removeprefix(_DUE) for name, _ in values if name.startswith(_DUE)}
+
+
+def skips_node(found: CheckpointTuple, after: Checkpoint) -> bool:
+    """Return whether the next checkpoint has neither used nor kept what was due, since its graph doesn't know it."""
+    values, kept, old = _values(found), after["channel_values"], found.checkpoint["channel_versions"]
+    due = {name for name, value in values if name.startswith(_DUE) or (name.startswith("join:") and value)}
+    unsent = _sent_to(values) - _sent_to([*kept.items()]) - after["versions_seen"].keys()
+    return bool(unsent) or any(after["channel_versions"].get(name) == old.get(name) for name in due - kept.keys())
+
+
+def _values(found: CheckpointTuple) -> list[tuple[str, Any]]:
+    return [*found.checkpoint["channel_values"].items(), *(each[1:] for each in found.pending_writes or ())]
+
+
+def _sent_to(values: list[tuple[str, Any]]) -> set[str]:
     items = (each for name, value in values if name == TASKS for each in (value if type(value) is list else [value]))
-    sent_to = {each.node for each in items if type(each) is Send}
-    return sent_to | {name.removeprefix(_DUE) for name, _ in values if name.startswith(_DUE)}
+    return {each.node for each in items if type(each) is Send}
 
 
 def change_at(node: str, old: Shape, new: Shape) -> str:

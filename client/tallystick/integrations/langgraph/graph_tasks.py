@@ -16,6 +16,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import product
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -23,7 +24,7 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.outputs import LLMResult
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
-from langgraph.checkpoint.base import CheckpointTuple
+from langgraph.checkpoint.base import Checkpoint, CheckpointTuple, copy_checkpoint
 from langgraph.constants import TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from pydantic_core import to_jsonable_python
@@ -34,10 +35,10 @@ from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops import LoopOptions, outline
 from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
 from tallystick.integrations._moved_keys import check_first_key
+from tallystick.integrations.langgraph import graph_shape
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
-from tallystick.integrations.langgraph.graph_shape import due_nodes
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.limit_block import AROUND
@@ -115,6 +116,11 @@ class Part:
             calls, part = calls + len(part.inner), part.parent
         return calls == 1 and self.scope.may_suspend
 
+    def refuse_subgraph(self, problem: str = "no longer has a node or join at which it has stopped") -> Invalid:
+        """Return the error for a changed subgraph. It also ends the task if its code catches it."""
+        self.refusal = Invalid(f"a subgraph of {self.label} {problem}. {graph_shape.DEPLOY_EARLIER}")
+        return self.refusal
+
     def timeout_error(self) -> TimeoutError:
         """Return the error for a call that has exceeded its time limit."""
         return TimeoutError(f"{self.label} took longer than {self.retry.timeout_s} s; its effect may have happened")
@@ -129,14 +135,15 @@ class GraphTasks(BaseCallbackHandler):
         finished_with_tools: the ids of the finished tasks that have called a tool.
         interrupted: by the id of each interrupt, the innermost part that it has ended.
         answers: those that its tasks and tools must not skip.
-        due_subgraphs: the `ns` of each subgraph that has found due nodes, until it stores its next checkpoint.
         held_starts: what tasks have to await before they start.
         mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
     """
 
     run_inline = raise_error = True
 
-    def __init__(self, scope: Scope, turn: str, options: LoopOptions, timed_out: set[tuple[str, int]]) -> None:
+    def __init__(
+        self, scope: Scope, graph: Any, turn: str, options: LoopOptions, timed_out: set[tuple[str, int]]
+    ) -> None:
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
         self.interrupted_steps: Final[set[str]] = set()
         self.finished_with_tools: Final[set[str]] = set()
@@ -148,8 +155,12 @@ class GraphTasks(BaseCallbackHandler):
         self._arguments: dict[str, list[Start]] = {}
         """By the `ns` of a task, the arguments of its `@task` calls."""
         self.interrupted: Final[dict[str, Part]] = {}
-        self.due_subgraphs: Final[set[str]] = set()
-        self._continued: dict[UUID, tuple[str, Part]] = {}
+        self._declared = [graph, *dict(graph.get_subgraphs(recurse=True)).values()]
+        self._called: dict[int, object] = {}
+        self._new_shapes: dict[str, list[graph_shape.Shape]] = {}
+        self._due: dict[str, tuple[CheckpointTuple, Part]] = {}
+        """By the `ns` of a subgraph that continues, its checkpoint and its caller, until its due nodes have run."""
+        self._continued: dict[UUID, str] = {}
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
         self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
         self._parts: dict[object, Part] = {}
@@ -209,9 +220,35 @@ class GraphTasks(BaseCallbackHandler):
             return
         self._check_order(task, start := Start(digest_of(["subgraph", task.ns]), ns, content_digest(given)))
         self._note_starts(start)
-        if due_nodes(found):
-            self.due_subgraphs.add(ns)
-            self._continued[run_id] = ns, task
+        self._check_shapes(ns, task, self._parts.get(run_id, task), due := graph_shape.due_nodes(found))
+        if found and due:  # LangGraph changes the checkpoint in place.
+            self._due[ns] = found._replace(checkpoint=copy_checkpoint(found.checkpoint)), task
+            self._continued[run_id] = ns
+
+    def _check_shapes(self, ns: str, task: Part, caller: Part, due: set[str]) -> None:
+        """Compare the subgraphs that the turn's shape lacks, such as a tool's, with those that were noted."""
+        node, tool = task.label.removeprefix("task/"), caller.label.removeprefix("tool/")
+        graphs = graph_shape.graphs_called_by([*self._declared, *self._called.values()], node, tool)
+        self._called.update({id(each): each for each in graphs})
+        is_declared = caller is task and len(graphs) == 1 and graphs[0] in self._declared
+        old = note.value["shapes"] if (note := self._note("shapes", self._turn + ns)) else []
+        shapes = [graph_shape.shape_of(each) for each in graphs if old or not is_declared]
+        if added := [each for each in shapes if each not in old]:
+            for name, gone in product(sorted(due), [each for each in old if each not in shapes]):
+                if all(changes := [graph_shape.change_at(name, gone, each) for each in added]):
+                    raise task.refuse_subgraph(f"has stopped at the node {name!r}, which {changes[0]}")
+            self._new_shapes[ns] = shapes
+
+    def check_checkpoint(self, ns: str, new: Checkpoint | None) -> None:
+        """Refuse the checkpoint of a subgraph that has skipped a due node. None stands for one with new input."""
+        if (due := self._due.pop(ns, None)) and new:
+            if graph_shape.skips_node(due[0], new):
+                raise due[1].refuse_subgraph()
+            if graph_shape.due_nodes(due[0]) & graph_shape.due_nodes(after := CheckpointTuple({}, new, {})):
+                self._due[ns] = after, due[1]
+        if shapes := self._new_shapes.pop(ns, None):
+            key = digest_of(["shapes", self._turn + ns])
+            self._on_loop(lambda: self._run.replay.notes.replace(BEGUN, key, {"shapes": shapes}))
 
     def check_arguments(self, given: object) -> None:
         """Do the same for a call of a `@task`, before its caller can get a stored result."""
@@ -257,7 +294,9 @@ class GraphTasks(BaseCallbackHandler):
 
     def _check_end(self, run_id: UUID) -> None:
         if (part := self._open.get(run_id)) and (part.refusal or self.answers.lacks_interrupt(part.task)):
-            raise part.refusal or lost_answer_error(part.label)  # Its code may have caught the refusal.
+            part.refusal = part.refusal or lost_answer_error(part.label)  # Its code may have caught the refusal.
+            self._end(run_id, part.refusal)
+            raise part.refusal
 
     def _note_starts(self, *starts: Start) -> bool:
         if new := self._order.add(*starts):
@@ -361,13 +400,8 @@ class GraphTasks(BaseCallbackHandler):
                 raise refusal
 
     def on_chain_end(self, *_: Any, run_id: UUID, **_event: Any) -> None:
-        ns, task = self._continued.pop(run_id, ("", self._root))
-        if ns in self.due_subgraphs:  # A turn can't store the shape of every subgraph, such as a tool's.
-            task.refusal = Invalid(
-                f"a subgraph of {task.label} no longer has the node at which it has stopped. Deploy the earlier "
-                "graph and retry the run, or send the message again in a new run"
-            )
-            raise task.refusal
+        if due := self._due.get(self._continued.pop(run_id, "")):
+            raise due[1].refuse_subgraph()
         self._check_end(run_id)
         self._end(run_id, None)
 
@@ -487,7 +521,6 @@ class GraphTasks(BaseCallbackHandler):
         if part.label != "model":
             self._check_call(parent, Action(parent.scope, part.label, part.scope.inside))
         part.scope.on_call = partial(self._check_call, part)
-        part.scope.on_key_read = partial(part.scope.report, "effect_key", part.scope.inside, uses_key=True)
         self._parts[run_id] = self._open[run_id] = part
         part.parent, part.is_silent = parent, parent.is_silent
         part.runner = asyncio.current_task() if running_loop() is self._run.loop else None
@@ -507,6 +540,8 @@ class GraphTasks(BaseCallbackHandler):
         if isinstance(error, GraphInterrupt) and scope.failures.is_of_calls(error):
             self.interrupted_steps.update(each.id for each in error.args[0])
         self._check_repeats(part, error)
+        if part.refusal and part.parent and part.parent is not self._root:  # A `ToolNode` may catch a subgraph's error.
+            part.parent.refusal = part.refusal
         if has_failed := error is not None and not isinstance(error, GraphBubbleUp):
             with self._lock:
                 self.failed.setdefault(id(error), (error, part))

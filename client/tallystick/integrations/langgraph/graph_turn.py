@@ -18,6 +18,7 @@ from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.channels import LastValue
+from langgraph.checkpoint.base import Checkpoint
 from langgraph.errors import GraphRecursionError
 from langgraph.pregel import Pregel
 from langgraph.types import CachePolicy, Command, Interrupt, StateSnapshot
@@ -44,7 +45,7 @@ from tallystick.integrations._missed_answers import lost_answer_error
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
-from tallystick.integrations.langgraph.graph_shape import Shape, change_at, due_nodes, shape_of
+from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, Shape, change_at, due_nodes, shape_of
 from tallystick.integrations.langgraph.graph_tasks import (
     GraphTasks,
     HoldingStarts,
@@ -175,7 +176,7 @@ class _Turn:
         if graph.cache is None:
             self._graph.cache_policy = CachePolicy(key_func=check_task_call)
         self._stored_tasks: set[str] = set()
-        self._due_subgraphs: set[str] = set()
+        self._tasks: GraphTasks | None = None
         self._checkpoints = 0
         self._thread_id = self._start = self._owner = ""
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
@@ -270,7 +271,7 @@ class _Turn:
                 unused = {each[0]["key"]: each for of_task in answers.values() for each in of_task}
             resume: Any = Command(resume={key.partition(":")[0]: unused.pop(key)[1] for key in due}) if due else None
             value = resume if await self._has_begun() else await self._with_tool_results(given)
-            tasks = GraphTasks(scope, self._name, self._options, timed_out)
+            tasks = GraphTasks(scope, self._graph, self._name, self._options, timed_out)
             needed = {each["task"]: each for each, answer in reversed(unused.values()) if self._is_needed(each, answer)}
             for task, each in needed.items():
                 tasks.answers.expect_interrupt(task, each["calls_before"])
@@ -323,7 +324,7 @@ class _Turn:
         return not (is_yes or self._scope.run.replay.notes.get(BEGUN, digest_of(asked["key"])))
 
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
-        self._raised, self._origins, self._due_subgraphs = {}, {}, tasks.due_subgraphs
+        self._raised, self._origins, self._tasks = {}, {}, tasks
         own: RunnableConfig = {"metadata": {_TURN: self._name, _OWNER: self._owner}}
         config = merge_configs(
             self._config, self._at(), own, {"callbacks": [Settling(tasks), tasks, HoldingStarts(tasks)]}
@@ -386,12 +387,14 @@ class _Turn:
             await self._execution.control.pause(call, failures[part.task], error_line(error, replay.guard), pause_s)
         return True
 
-    async def _before_write(self, place: Place, task: str, raised: Sequence[Interrupt], answers: int) -> bool:
+    async def _before_write(
+        self, place: Place, task: str, raised: Sequence[Interrupt], answers: int, new: Checkpoint | None
+    ) -> bool:
         """Store a task's output before its result. Return False if the run has left this worker."""
         run, over = self._scope.run, self._execution.suspension.over
         self._stored_tasks.add(task)
-        if not task:
-            self._due_subgraphs.discard(place.ns)
+        if not task and self._tasks:
+            self._tasks.check_checkpoint(place.ns, new)
         if not task and self._stored_shape != self._shape:
             self._stored_shape = self._shape
             run.loop.call_soon_threadsafe(self._note_shape)
@@ -432,10 +435,7 @@ class _Turn:
         due = set() if old == new else due_nodes(await self._saver.aget_tuple(config))
         for name in sorted(due):
             if change := change_at(name, old, new):
-                raise Invalid(
-                    f"this turn has stopped at the node {name!r}, which {change}. Deploy the earlier graph "
-                    "and retry the run, or send the message again in a new run"
-                )
+                raise Invalid(f"this turn has stopped at the node {name!r}, which {change}. {DEPLOY_EARLIER}")
         if inner := {name for name in due & old.keys() if old[name]["inner"]}:
             for task in (await self._graph.aget_state(config)).tasks:
                 if task.name in inner and isinstance(task.state, dict):

@@ -53,8 +53,8 @@ from tallystick.integrations.langgraph.writes import TaskWrites
 Graph: TypeAlias = "Pregel[Any, Any, Any, Any]"
 
 AfterRead: TypeAlias = Callable[[str, CheckpointTuple | None], None]
-BeforeWrite: TypeAlias = Callable[[Place, str, Sequence[Interrupt], int], Awaitable[bool]]
-"""Gets the task of a write, or "", with its interrupts and its number of answers. It returns whether to store it."""
+BeforeWrite: TypeAlias = Callable[[Place, str, Sequence[Interrupt], int, Checkpoint | None], Awaitable[bool]]
+"""Gets the task of a write, its interrupts and number of answers, or a step's checkpoint. False drops the write."""
 
 _WRITING: Final = ("put", "aput", "put_writes", "aput_writes")
 
@@ -554,7 +554,8 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             run.queued = runs.Queued(serialized.id, serialized.values)
 
         async def work(client: Client) -> None:
-            if self._before_write and not await self._before_write(place, "", (), 0):
+            of_step = checkpoint if metadata.get("source") == "loop" else None
+            if self._before_write and not await self._before_write(place, "", (), 0, of_step):
                 return
             try:
                 await checkpoints.put(client, self._cache, place, serialized, rule)
@@ -631,7 +632,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         async def work(client: Client) -> None:
             if run is not None and (run.is_refused or self._lost_in_subgraph(place, pairs)):
                 return
-            if self._before_write and not await self._before_write(place, task_id, raised, answers):
+            if self._before_write and not await self._before_write(place, task_id, raised, answers, None):
                 return
             await interrupts.put_writes(client, self._cache, place, call, questions, answers)
             if run is not None and questions and not place.ns:

@@ -1,0 +1,50 @@
+"""Notice that a step runs again without the question at which it has waited. The adapters check their own tools."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick.errors import Invalid, NotFound
+from tallystick.runs.identity import ASK, ONCE
+from tallystick.runs.notes import ASKED, Note
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.scope import Action, Scope, outside_runs
+
+
+async def call_with_answers(step: Scope, label: str, function: Callable[[], Awaitable[JSON]]) -> JSON:
+    """Make an attempt at a step. If it skips an answer other than yes, stop it in a strict run, and otherwise warn."""
+    replay, people, due, is_refused = step.run.replay, step.run.asking.people, list[Note](), False
+    for note in replay.asked_in[step.id]:
+        with outside_runs(), suppress(TimeoutError, NotFound):  # The step may have saved an answer that it has got.
+            is_unread = not ((found := await replay.log.find(note.value["call"])) and found.is_completed)
+            if people and is_unread and await people.wait(step.run.agent[1], note.value["id"], 0) is not True:
+                due.append(note)
+    problem = f"step {label} no longer reaches the question at which it has waited, so it could ignore a no"
+
+    def check(notes: list[Note], *, may_refuse: bool = True, may_warn: bool = True) -> None:
+        nonlocal is_refused
+        held = (each for each in notes if replay.notes.get(ASKED, each.key))
+        skipped = [each for each in held if each.value["next"][step.id] not in step.asked]
+        is_refused |= bool(skipped) and may_refuse and replay.divergence.is_strict
+        if is_refused:  # This lasts, since the step may catch the error.
+            raise Invalid(f"{problem}. Deploy the earlier code and retry the run, or start a new run")
+        if skipped and may_warn:
+            warn_once(warning := f"{problem}. Check the effects of agent {step.run.agent[1]}")
+            replay.notes.add_warning(skipped[0].key, warning)
+            replay.notes.withdraw(skipped)
+
+    def on_call(action: Action) -> None:
+        if action.label == ASK and not replay.notes.get(ASKED, digest_of(action.name)):
+            check(due, may_refuse=False)  # It may only have another text.
+        elif action.name == step.inside:  # Any thread may read a key, so the warning waits for the step's end.
+            check([each for each in due if step.id not in each.value["had_key"]], may_warn=False)
+        elif action.uses_key or action.name.startswith(ONCE):
+            check([] if (stored := replay.stored.get(action.name)) and stored.step else due, may_warn=False)
+
+    step.on_call = on_call
+    result = await function()
+    check(due, may_refuse=not (step.effect_key or step.has_read_key))  # The result of an effect must be stored.
+    return result
