@@ -128,10 +128,18 @@ async def await_two(agent):
 async def test_an_agent_stays_while_a_run_waits_for_its_state(cluster, client, says):
     await write_to(client, "c/1", "c/11")
     async with client.worker(await_two):
-        await has_status(await client.agent("w").start(await_two), "waiting")
+        await has_status(run := await client.agent("w").start(await_two), "waiting")
     await cluster.sleep(21)
     await says(cluster, *DELETE, "--yes")
     assert await names_in(client) == {"c/1", "w"}
+
+    await client.agent("c/1").update({"n": 2})  # No worker is there to read it.
+    await cluster.sleep(21)
+    await says(cluster, *DELETE, "--yes")
+    async with client.worker(await_two):
+        await run.result()
+    await says(cluster, *DELETE, "--yes")
+    assert await names_in(client) == {"w"}
 
 
 @simulated()

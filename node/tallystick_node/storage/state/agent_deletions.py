@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from tallystick._model.names import STORE_MARK
 from tallystick_node.core.types import MAIN, LogRecord, Target
 from tallystick_node.core.workflows.conditions import Source
-from tallystick_node.core.workflows.records import WaitKind
+from tallystick_node.core.workflows.records import Mark, WaitKind
 from tallystick_node.storage.checksums import check_sum
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import SqliteConnection
@@ -58,9 +58,11 @@ class SqlAgentDeletionTables:
             return False  # The first run creates the table.
         branches = self._sql.rows("SELECT branch FROM logs WHERE namespace = ? AND agent = ?", target[:2])
         prefixes = (Source(target.namespace, target.agent, branch).prefix for (branch,) in branches)
-        query = "SELECT 1 FROM run_waits WHERE namespace = ? AND kind = ? AND name > ? AND name < ? LIMIT 1"
-        kind = int(WaitKind.VALUE)
-        return any(self._sql.row(query, (target.namespace, kind, each, each + AFTER_ANY_NAME)) for each in prefixes)
+        # A run whose value has come may not have read it yet, for example because it is held.
+        query = """SELECT 1 FROM run_waits WHERE namespace = ? AND kind IN (?, ?)
+            AND name > ? AND name < ? AND (SELECT status FROM runs WHERE number = run) < 4 LIMIT 1"""
+        kinds = int(WaitKind.VALUE), int(Mark.MET)
+        return any(self._sql.row(query, (target.namespace, *kinds, each, each + AFTER_ANY_NAME)) for each in prefixes)
 
     def is_pinned(self, target: Target) -> bool:
         self._flush()
