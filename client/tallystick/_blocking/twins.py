@@ -3901,7 +3901,7 @@ class SyncRunHandle(Generic[ResultT]):
 
         Args:
             decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
-                made with its effect key. With "repeat", the call is made with a new key.
+                made with its effect key. With "repeat", the call is made with a new key, or gets the run's cancel.
             call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit.
 
         Raises:

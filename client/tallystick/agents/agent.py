@@ -1342,10 +1342,10 @@ class Agent:
             Undecided: The run may have been stored. Repeat the call with `id=error.metadata["idempotency_key"]`.
         """
         name, arguments = stored_call(workflow, args, kwargs)
-        run_id = await handle.start(
+        agent, run_id = await handle.start(
             self._workflows, start_request(self._ref, name, id, at, timeout, if_busy, budget_of(workflow)), arguments
         )
-        return RunHandle(self._workflows, self.name, run_id, None if isinstance(workflow, str) else workflow.types)
+        return RunHandle(self._workflows, agent, run_id, None if isinstance(workflow, str) else workflow.types)
 
     def get_run(self, id: Key) -> RunHandle[Any]:  # noqa: A002
         """Return the handle of one of this agent's runs. Nothing is sent, and its result is plain JSON."""

@@ -52,7 +52,7 @@ class Candidates:
 
         replaced = [each for each in self._stored.unasked_lasting(scope) if _replaces(call, each)]
         lasting = await self._happened(await self._outside_asked_steps(replaced, scope), call)
-        if not call.effect:
+        if not (call.effect or call.step):  # A step that is no effect is checked only before a cancel.
             return ([each for each in lasting if not each.is_doubtful] or list(lasting))[:CANDIDATES]
         if taken := await self._happened(await self._mix_ups.before(call), call):
             return list(taken)
@@ -78,6 +78,11 @@ class Candidates:
             own = [each for each in stored.unasked_lasting(scope) if not each.may_be_foreign]
             found += await self._outside_asked_steps(own, scope)
         return list(filter(self._is_open, found))
+
+    async def unasked_effects(self, scope: Scope) -> list[StoredCall]:
+        """Return those of `unasked` that are effects outside handlers, and may have happened."""
+        unasked = [each for each in await self.unasked(scope) if not each.origin.in_handler]
+        return [each for each in unasked if each.origin.effect and await self.may_have_happened(each)]
 
     async def passed_by_loops(self, scope: Scope) -> list[StoredCall]:
         """Return the steps that were unasked when a framework's loop began, and have stayed so."""

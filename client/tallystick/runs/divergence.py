@@ -50,7 +50,7 @@ _USE_STRICT: Final = (
     "Use a workflow with strict=True to stop it before such a call, or say with identified_by which arguments identify "
     "a step"
 )
-_NOT_HELD: Final = "A strict run isn't held while it is being cancelled or tried again, so check that effect"
+_NOT_HELD: Final = "A strict run isn't held in its cleanup after being cancelled, or in a retry, so check that effect"
 _TWICE: Final = "If another call has taken its place, that effect has happened twice"
 _NO_CLEANUP: Final = "The cancel has stopped its replay before that call, so check whether a cleanup was skipped"
 _KEEP_NAMES: Final = "Keep the names that you give to agent.step while runs are open"
@@ -186,9 +186,7 @@ class Divergence:
 
     async def warn_of_unasked(self, scope: Scope, *, is_cancelled: bool = False) -> None:
         """Warn if the run's function has ended without asking for a stored effect, whatever change has caused it."""
-        effects = [
-            each for each in await self.candidates.unasked(scope) if each.origin.effect and not each.origin.in_handler
-        ] + await self.candidates.passed_by_loops(scope)
+        effects = await self.candidates.unasked_effects(scope) + await self.candidates.passed_by_loops(scope)
         if left := [each for each in effects if await self.candidates.may_have_happened(each)]:
             warning = (
                 f"a run of agent {self._agent} has ended without asking for its stored call of "
@@ -275,22 +273,22 @@ class Divergence:
     async def _keep(self, call: Call, stored: StoredCall) -> None:
         """Give a call the name, and so the result and the effect key, of a stored one."""
         value = {"stored": stored.name, "outer": Origin.of(call.cause).outer_ids}
+        if call.effect != stored.origin.effect:
+            value |= {"target": call.effect, "former": stored.origin.effect}
         self.kept[stored.name] = self._notes.add(KEPT, digest_of(call.name), value)
         call.caller.scope.record_call(stored.name)
         await self._notes.write()
         if (found := await self._log.find(stored.name)) is not None and found.is_completed:
             # Workers of 0.3.0 don't read the note.
             await self._log.step(call.name, returning(found.result), repeats=True, cause=call.cause, may_defer=True)
-        call.name = stored.name
+        call.name, call.is_kept, self.asked_s = stored.name, True, asyncio.get_running_loop().time()
 
 
 def _difference(call: Call, stored: StoredCall) -> str:
     if call.label == OTHERS_STEP:
         return " on another agent, and with another name than it did before"
     if call.label in ADDRESSED and stored.origin.effect not in ("", call.effect):
-        may_be_kept = call.caller.scope.run.replay.divergence.is_strict
-        caveat = " (after `keep`, it can't wait for another agent's run)" if may_be_kept else ""
-        return f" for another agent or workflow than before{caveat}"
+        return " for another agent or workflow than before"
     if stored.lasting and (call.once_per is not None or stored.label != call.label):
         return f", which may be its stored call of {stored.label} with another name or another once_per"
     if call.given and stored.origin.given and call_parts(stored.name)[1] == call.digest:

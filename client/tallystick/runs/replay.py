@@ -213,6 +213,7 @@ class Replay:
     Attributes:
         asked_in: by the id of a step, the notes about its questions in earlier executions.
         control: None for a run that is no workflow.
+        before_cancel: checks each call in the replay of a cancelled run, and returns whether to look it up again.
         permits: None until the code uses a limit.
         has_blocks: an earlier execution has entered a block of `Agent.limit`.
         has_races: the code has called `Agent.first`.
@@ -240,6 +241,7 @@ class Replay:
         self.cause: Final = Origin(run_module=module, run_classes=classes).cause
         self.asked_in: Final[dict[str, list[Note]]] = {}
         self.control: Control | None = None
+        self.before_cancel: Callable[[Call], Awaitable[bool]] | None = None
         self.permits: Permits | None = None
         self.skips_pauses = self.has_races = self.has_blocks = False
         self._agent, self._module, self._classes = agent, module, classes
@@ -310,6 +312,9 @@ class Replay:
             for each in call.contestants:
                 await each.admit(call.key, has_outcome=call.has_outcome)
             if control:
+                if self.before_cancel and await self.before_cancel(call):
+                    control.call_is_identified(call)
+                    await self._look_up(call)
                 await control.admit(call)
             if self.has_races and (call.effect or call.name.startswith(ONCE)):
                 record_effect(scope)
@@ -421,7 +426,7 @@ class Replay:
         wait = scope.counts.next(f"{call.digest}:{count}") if call.is_question else 1
         call.name = call.name or call_name(self.run_name, call.label, call.digest, count)
         call.key, call.cause = digest_of([call.digest, count, wait]), origin.cause
-        if call.effect or call.once_per is not None:
+        if call.effect or call.once_per is not None or self.before_cancel:
             self.divergence.take_kept_name(call)
         scope.record_call(call.name)
         for each in call.contestants:

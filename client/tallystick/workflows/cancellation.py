@@ -226,6 +226,11 @@ class Cancellation:
                     self.rests(call)
             await asyncio.wait([self._suspension.over], timeout=_LOOK_AGAIN_S)
 
+    def may_first_reach(self, call: Call) -> bool:
+        """Return whether no execution has got the cancel yet, and none has got past this call without an outcome."""
+        is_passed = self._note(_LEFT, call.key) or self._scope.run.replay.notes.get(CANCELLED, _own_key(call))
+        return self._is_pending and not (self._earlier or is_passed)
+
     def came_before(self, call: Call) -> bool:
         """Return whether an earlier execution got the cancel before the stored outcome of this call."""
         if self._code.is_blocking:

@@ -15,8 +15,8 @@ from typing import Any, Final, NoReturn, cast
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.leases.lease import ClaimedLease
-from tallystick.runs.identity import CHILD, IN_LOOP, NAMED_STEP, STEP
-from tallystick.runs.log import AgentLog
+from tallystick.runs.identity import CHILD, IN_LOOP, LIMIT, NAMED_STEP, STEP
+from tallystick.runs.log import AgentLog, StoredStep
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
 from tallystick.runs.step_function import EFFECTS
@@ -120,22 +120,25 @@ class _NoLease:
 
 
 class _DryControl(WorkflowControl):
-    """Stops each call that has no stored outcome."""
+    """Stops each call that has no stored outcome. Once `enters_blocks` is done, `Agent.limit` needs none."""
 
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
         self.stopped: Final[list[Call]] = []
+        self.enters_blocks: Final[asyncio.Future[None]] = asyncio.get_running_loop().create_future()
 
     async def admit(self, call: Call) -> None:
         await super().admit(call)
         if not call.has_outcome:
             self.stopped.append(call)
+            ends = [self._suspension.over, *([self.enters_blocks] if call.label == LIMIT else [])]
             try:
-                await asyncio.wait([self._suspension.over])
+                await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             finally:
-                if not self._suspension.over.done():  # It has lost a race.
+                if not self._suspension.over.done():  # It has lost a race, or enters its block.
                     self.stopped.remove(call)
-            raise suspended()
+            await self._suspension.check_not_over()
+            call.found = StoredStep(is_completed=True)
 
 
 class _DryExecution(Execution):
@@ -168,6 +171,7 @@ class _DryExecution(Execution):
         if not run.has_run_before:
             return result
         await self._load()
+        self._replay.before_cancel = None  # It would write, or hold the run.
         fill = self._scope.first_defaults
         function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict, fill=fill)
         with self._scope.entered():
@@ -216,6 +220,9 @@ class _DryExecution(Execution):
             quiet_looks = (
                 quiet_looks + 1 if is_idle and not (await self._unasked() and self._code.may_continue()) else 0
             )
+            if quiet_looks == _QUIET_LOOKS and not self._dry.enters_blocks.done() and await self._unasked():
+                self._dry.enters_blocks.set_result(None)  # The stored calls may be inside a block that was added.
+                quiet_looks = 0
         return ""
 
     async def _new_call(self, *, or_wait: bool) -> str:

@@ -46,6 +46,7 @@ from tallystick.runs.threads import watching_threads
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.cancellation import Cancellation, is_cancel
+from tallystick.workflows.cancelled_replay import CancelledReplay
 from tallystick.workflows.code import Code
 from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.delays import Delays
@@ -337,8 +338,13 @@ class Execution:
             await self._agent.steps.load(prefix=f"{self.run.name}:")
             await self._replay.load(earlier)
             await self._hold.load()
+        if stored.cancel and stored.has_run_before:
+            self._replay.before_cancel = CancelledReplay(self._scope, self.cancellation, self._hold).check
         if stored.result:  # The run has failed with this, and is retried.
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
+            ending = self._replay.notes.named(failure.get("forget", ()))
+            if "children" not in failure and any(note.value.get("step") == "run.result" for note in ending):
+                self.children.unlisted_until_ms = await self.waits.now_unix_ms()
             await self._forget(failure.get("forget", ()))
             await self.children.retry(failure)
 

@@ -24,6 +24,8 @@ class FailedChildren:
         self._errors: dict[tuple[str, str], Exception | None] = {}
         self._unawaited: dict[tuple[str, str], None] = {}
         self._to_retry: dict[tuple[str, str], int] = {}
+        self.unlisted_until_ms = 0
+        """0.3.0 didn't list the children to retry. They are those that had failed by then and are awaited anew."""
 
     def was_started(self, agent: str, run_id: str) -> None:
         """Record a child, which the code may await later."""
@@ -59,7 +61,7 @@ class FailedChildren:
 
     async def retry_if_left(self, agent: str, run_id: str) -> None:
         """Retry a child that the code awaits now, and had not got to when another child's error ended it."""
-        if (retries := self._to_retry.pop((agent, run_id), None)) is not None:
+        if (retries := self._to_retry.pop((agent, run_id), None)) is not None or self.unlisted_until_ms:
             await self._retry(agent, run_id, retries)
 
     async def _not_done(self, names: list[tuple[str, str]]) -> list[JSON]:
@@ -70,11 +72,12 @@ class FailedChildren:
             if run and run.status != workflow_pb2.RUN_STATUS_DONE and run.parent == self._parent
         ]
 
-    async def _retry(self, agent: str, run_id: str, retries: int) -> None:
+    async def _retry(self, agent: str, run_id: str, retries: int | None) -> None:
         """An earlier execution or a person may have done so."""
         try:
             run = (await self._store.get(agent, run_id, is_brief=True)).run
-            if run.status == workflow_pb2.RUN_STATUS_FAILED and run.retries == retries:
-                await self._store.retry(agent, run_id, retries)
+            is_unlisted = run.parent == self._parent and run.ended_unix_ms < self.unlisted_until_ms
+            if run.status == workflow_pb2.RUN_STATUS_FAILED and (run.retries == retries or is_unlisted):
+                await self._store.retry(agent, run_id, run.retries)
         except Refused as error:
             logger.warning("run %s cannot retry its child %s of agent %s: %s", self._parent.id, run_id, agent, error)

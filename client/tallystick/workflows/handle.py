@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any, Generic, Literal, TypeVar, cast
 
 from tallystick._model.conversion import check_no_masked_secret, sent_json
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import with_shape, without_shape
@@ -21,12 +22,14 @@ from tallystick.runs.former_calls import Values
 from tallystick.runs.json_conversion import Types, sent_shape
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.run import recorded
+from tallystick.runs.run import on_loop, recorded
+from tallystick.runs.scope import CURRENT
 from tallystick.v1 import common_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments, without_details
 from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Execution, check_no_budget, current_execution
+from tallystick.workflows.kept_children import agent_of_kept
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import (
@@ -180,7 +183,7 @@ class RunHandle(Generic[ResultT]):
 
         Args:
             decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
-                made with its effect key. With "repeat", the call is made with a new key.
+                made with its effect key. With "repeat", the call is made with a new key, or gets the run's cancel.
             call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit.
 
         Raises:
@@ -201,6 +204,8 @@ class RunHandle(Generic[ResultT]):
             if answer not in answers:
                 names = ", ".join(each.removeprefix("keep ") for each in answers if each.startswith("keep "))
                 advice = f"name one of these calls, of which the oldest is first: {names}" if names else "name no call"
+                if answers == ["repeat"]:
+                    advice = "deploy the earlier code or use 'repeat', since no stored call fits"
                 raise Invalid(f"to resolve run {self._id!r}, {advice}", metadata={"field": "call"})
             await questions.answer(held, answer, self._agent, None)
 
@@ -317,8 +322,8 @@ class RunHandle(Generic[ResultT]):
                 raise TimeoutError(f"run {self._id!r} of agent {self._agent!r} is still {status}")
 
 
-async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arguments: Arguments) -> str:
-    """Store a run and return its id. A run that calls this starts it once, and a workflow becomes its parent."""
+async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arguments: Arguments) -> tuple[str, str]:
+    """Store a run and return its agent and id. A calling run starts it once, and a workflow becomes its parent."""
     execution, given_id = current_execution(), request.id
     if execution is not None and execution.store.is_same(store):
         request.parent.agent, request.parent.id = execution.agent[1], execution.id
@@ -339,9 +344,13 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
 
     identity: list[JSON] = [store.namespace, request.agent.agent, request.workflow, given_id, arguments.identity]
     run_id = cast("str", await recorded("agent.start", identity, write, target=identity[:3], values=arguments.values))
+    agent = request.agent.agent
     if execution is not None and request.HasField("parent"):
-        execution.children.was_started(request.agent.agent, run_id)
-    return run_id
+        if execution.run.replay.divergence.kept and (scope := CURRENT.get()):
+            find = functools.partial(agent_of_kept, execution, scope, digest_of(identity[:3]), run_id)
+            agent = cast("str", await on_loop(execution.run.loop, find)) or agent
+        execution.children.was_started(agent, run_id)
+    return agent, run_id
 
 
 async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, given_key: str | None) -> None:

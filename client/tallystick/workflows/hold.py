@@ -77,6 +77,11 @@ class Hold:
             except TimeoutError:
                 self._is_unanswered = True
 
+    @property
+    def may_delay_cancel(self) -> bool:
+        """Whether the run can be held before its cancel. After `repeat`, the new call gets the cancel."""
+        return self._run.replay.divergence.is_strict and not self._answer.startswith("repeat")
+
     async def decide(self, call: Call, passed: Sequence[StoredCall], problem: str) -> Decision | None:
         """Return the decision about a call, or hold the run. Return None if the call only gets a warning."""
         if not self._run.replay.divergence.is_strict or self._cancellation.is_delivered:
@@ -98,7 +103,7 @@ class Hold:
 
     def _take_decision(self, call: Call, choices: dict[str, StoredCall]) -> Decision | None:
         verb, _, chosen = self._answer.partition(" ")
-        if self._earlier is None or verb not in ("keep", "repeat"):
+        if self._earlier is None or verb not in ("keep", "repeat") or not self._earlier.value["stored"]:
             return None
         held = self._earlier.value
         # The arguments may differ in every replay. The decision then holds if nothing else can be meant.
@@ -119,14 +124,15 @@ class Hold:
             passed = await divergence.candidates.of(call) or passed
             names = [each.short_name for each in passed]
             note = self._earlier
-            if note is not None and self._is_unanswered and note.value["stored"] == names:
+            about = {"stored": names, "is_cancelled": knows_cancel}
+            if note is not None and self._is_unanswered and about.items() <= note.value.items():
                 self._earlier = None  # Its question stays.
             else:
                 await self.end_earlier()
                 has_others = any(each is not call and each.label == call.label for each in divergence.checked)
-                note = self._notes.add(HELD, _KEY, {"new": call.name, "stored": names, "has_others": has_others})
+                note = self._notes.add(HELD, _KEY, {"new": call.name, "has_others": has_others, **about})
                 await self._notes.write()
-                await self._ask(self._id(note), passed, problem, now_unix_ms)
+                await self._ask(self._id(note), call, passed, problem, now_unix_ms)
         except TallystickError as error:
             logger.warning("run %s of agent %s is left to be recovered: %s", self._stored.id, self._stored.agent, error)
             self._suspension.abandon()
@@ -136,7 +142,9 @@ class Hold:
                 wake_unix_ms=until_unix_ms, questions=[self._id(note)], knows_cancel=knows_cancel, keeps_conditions=True
             )
 
-    async def _ask(self, question_id: str, passed: Sequence[StoredCall], problem: str, now_unix_ms: int) -> None:
+    async def _ask(
+        self, question_id: str, call: Call, passed: Sequence[StoredCall], problem: str, now_unix_ms: int
+    ) -> None:
         namespace, agent, branch = self._run.agent
         options = [] if namespace == "default" else ["--namespace", namespace]
         command = shlex.join(["tallystick", "run", "resolve", *options, agent, self._stored.id])
@@ -144,7 +152,14 @@ class Hold:
             f"it is held, because in its replay {problem}. Deploy the earlier code again, or use the stored call with "
             f"`{command} keep`. With `repeat` in place of `keep`, the call is made again"
         )
-        answers: list[JSON] = ["keep", "repeat"]
+        if self._cancellation.is_wanted:
+            keep = f", or use the stored call with `{command} keep`" if passed else ""
+            text = (
+                f"it is held, because its cancel would stop the replay at a new call of {call.label}, and may skip the "
+                f"cleanup of its stored effects. Deploy the earlier code again{keep}. With `{command} repeat`, the run "
+                "is cancelled at that call, which isn't made"
+            )
+        answers: list[JSON] = ["keep", "repeat"] if passed else ["repeat"]
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
         if len(passed) > 1:
             shown = "; ".join([await self._described(each) for each in passed[:_SHOWN]])

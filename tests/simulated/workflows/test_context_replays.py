@@ -386,6 +386,8 @@ async def test_a_value_that_comes_in_time_counts_for_a_held_run(cluster, client)
 async def test_a_cancelled_strict_run_is_not_told_to_be_strict(cluster, client):
     async with client.worker(is_held_before_its_wait):
         await (run := await held_run(client)).cancel()
+        await has_status(run, "waiting")
+        await run.resolve("repeat")
         await has_status(run, "cancelled")
         warnings = str((await run.info()).warnings)
     assert "being cancelled" in warnings

@@ -56,6 +56,21 @@ async def test_a_retry_reaches_awaited_children_that_failed_after_their_parent(c
 
 @pytest.mark.slow
 @simulated()
+async def test_a_retry_reaches_the_children_that_an_older_worker_did_not_list(cluster, client, monkeypatch):
+    async def as_in_0_3(*_):
+        return {}
+
+    monkeypatch.setattr("tallystick.workflows.failed_children.FailedChildren.that_ended", as_in_0_3)
+    async with client.worker(fan_of_provided, provided):
+        run = await client.agent("a").start(fan_of_provided)
+        await cluster.sleep(10)
+        happened.append("repaired")
+        await run.retry()
+        assert await run.result() == [0, 1, 2]
+
+
+@pytest.mark.slow
+@simulated()
 async def test_a_retry_reaches_a_child_in_agent_run(cluster, client):
     async with client.worker(runs_provided):
         run = await client.agent("a").start(runs_provided, 0)

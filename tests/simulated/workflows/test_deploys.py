@@ -209,8 +209,10 @@ async def test_no_handler_gets_around_a_hold_and_a_cancel_ends_it(cluster, clien
     run = await before_deploy(client, body)
     async with client.worker(deployed, strict=True):
         await is_held(run)
-        assert happened == []
         await run.cancel()
+        await is_held(run)
+        assert happened == []
+        await run.resolve("repeat")
         await has_status(run, "cancelled")
     assert (happened, len(bank)) == (["cleanup"], 1)
 

@@ -623,3 +623,24 @@ async def test_a_run_that_is_not_strict_warns_of_a_renamed_child_before_it_ends(
     (warning,) = (await run.info()).warnings
     assert "for another agent or workflow than before" in warning
     assert "`keep`" not in warning
+
+
+@tallystick.workflow
+async def says_its_name(agent):
+    return agent.name
+
+
+@pytest.mark.parametrize("child_id", [None, "same"])
+@simulated()
+async def test_a_kept_child_of_another_agent_can_be_awaited(cluster, client, child_id):
+    async def body(agent):
+        children = [await client.agent(name).start(says_its_name, id=child_id) for name in ("fixed", code.prompt)]
+        await agent.receive()
+        await agent.sleep(10)
+        return await agent.results(children)
+
+    run = await before_deploy(client, body)
+    await client.agent("a").send("end")
+    async with client.worker(says_its_name):
+        await kept(client, run)
+    assert await run.result() == ["fixed", "old"]

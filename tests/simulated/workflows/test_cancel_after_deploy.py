@@ -1,0 +1,140 @@
+"""Changed code doesn't cost a cancelled run its cleanup."""
+
+import asyncio
+from contextlib import nullcontext
+
+import pytest
+
+import tallystick
+from tallystick.workflows.hold import HOLD_S
+from tests.simulated.workflows.harness import happened, has_status, note, simulated
+from tests.simulated.workflows.test_check_runs import checked, repeated, waiting
+from tests.simulated.workflows.test_deploys import (
+    _first_version,  # noqa: F401 - a fixture
+    bank,
+    code,
+    deployed,
+    is_held,
+    pay,
+    think,
+)
+
+pytestmark = pytest.mark.slow
+
+ONE = tallystick.Limit("one-booking", concurrency=1)
+
+
+async def book(agent, text="old"):
+    booking = await pay(7, text)
+    try:
+        await agent.receive()
+    finally:
+        await note(f"released {booking}")
+
+
+async def new_prompt(agent):
+    await book(agent, await think(code.prompt))
+
+
+async def new_payment(agent):
+    await book(agent, code.prompt)
+
+
+async def two_changes(agent):
+    await think(code.prompt)
+    await new_payment(agent)
+
+
+async def beside_a_wait(agent):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(agent.sleep(1000))
+        group.create_task(new_prompt(agent))
+
+
+async def added_step(agent):
+    if code.prompt == "new":
+        await note("added")
+    await book(agent)
+
+
+async def added_limit(agent):
+    async with agent.limit(ONE) if code.prompt != "old" else nullcontext():
+        await book(agent, "other" if code.prompt == "other" else "old")
+
+
+async def cancelled_after_deploy(client, body):
+    run = await waiting(client, body)
+    code.prompt = "new"
+    await run.cancel()
+    return run
+
+
+async def has_cleaned_up(run):
+    await has_status(run, "cancelled")
+    assert (happened, len(bank), (await run.info()).warnings) == (["released old"], 1, ())
+
+
+@pytest.mark.parametrize(("body", "holds"), [(new_prompt, 1), (new_payment, 1), (beside_a_wait, 1), (two_changes, 2)])
+@simulated()
+async def test_keep_lets_a_cancelled_run_reach_its_cleanup(cluster, client, body, holds):
+    run = await cancelled_after_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        for _ in range(holds):
+            assert "cleanup" in (await is_held(run)).detail
+            await run.resolve("keep")
+        await has_cleaned_up(run)
+
+
+@simulated()
+async def test_the_earlier_code_finishes_the_cancel(cluster, client):
+    run = await cancelled_after_deploy(client, added_step)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        with pytest.raises(tallystick.Invalid, match="no stored call fits"):
+            await run.resolve("keep")
+        code.prompt = "old"
+        await cluster.sleep(HOLD_S)
+        await has_cleaned_up(run)
+
+
+@pytest.mark.parametrize("force", [False, True])
+@simulated()
+async def test_such_a_run_can_be_ended_without_its_cleanup(cluster, client, force):
+    run = await cancelled_after_deploy(client, added_step)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        await (run.cancel(force=True) if force else run.resolve("repeat"))
+        await has_status(run, "cancelled")
+    assert happened == [each async for each in client.questions()] == []
+    assert force or "cleanup was skipped" in (await run.info()).warnings[0]
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@simulated()
+async def test_an_added_limit_needs_no_decision(cluster, client, strict):
+    run = await cancelled_after_deploy(client, added_limit)
+    async with client.worker(deployed, strict=strict):
+        await has_cleaned_up(run)
+    assert [each async for each in client.permits(ONE)] == []
+
+
+@simulated()
+async def test_unchanged_code_with_a_slow_task_is_not_held(cluster, client):
+    async def body(agent):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(agent.sleep(1000))
+            await asyncio.sleep(10)
+            await book(agent)
+
+    run = await cancelled_after_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        await has_cleaned_up(run)
+
+
+@simulated()
+async def test_the_check_looks_inside_an_added_limit(cluster, client):
+    await waiting(client, added_limit)
+    code.prompt = "new"
+    assert (await checked(client)).is_unchanged
+    code.prompt = "other"
+    assert repeated(await checked(client)) == ["pay"]
