@@ -25,7 +25,7 @@ class FailedChildren:
         self._unawaited: dict[tuple[str, str], None] = {}
         self._to_retry: dict[tuple[str, str], int] = {}
         self.unlisted_until_ms = 0
-        """0.3.0 didn't list the children to retry. They are those that had failed by then and are awaited anew."""
+        """0.3.0 didn't list the children to retry. They are those that had failed by then and are awaited again."""
 
     def was_started(self, agent: str, run_id: str) -> None:
         """Record a child, which the code may await later."""
