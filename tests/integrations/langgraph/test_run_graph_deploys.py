@@ -297,7 +297,7 @@ def test_the_subgraph_of_a_tool_does_not_skip_its_waiting_node():
     assert len(world.bank) == 1
 
 
-def in_tool(graph):
+def in_tool_node(graph):
     @tool
     async def order():
         """Take an order."""
@@ -310,17 +310,8 @@ def in_tool(graph):
     return StateGraph(State).add_node(tools).add_conditional_edges(START, call).compile()
 
 
-def beside_another(graph):
-    async def node(state):
-        return await graph.ainvoke(await first.ainvoke(state))
-
-    first = path("idle")
-    return path("node", node=node)
-
-
-def looked_up(*graphs):
-    """Return a graph whose subgraph is no dependency that LangChain can list."""
-    return ordering(lambda: graphs[0].ainvoke({"log": []}))
+def in_tool(graph):
+    return ordering(lambda: graph.ainvoke({"log": []}))
 
 
 def sending(name):
@@ -335,15 +326,11 @@ def sending(name):
 @pytest.mark.parametrize(
     ("around", "old", "new"),
     [
-        (in_tool, path("pay", "review"), path("review", "pay")),
-        (looked_up, parallel("idle"), parallel("idle", "renamed")),
-        (in_tool, path("review", "pay"), path("pay", "review")),
-        (in_tool, in_tool(path("pay", "review")), in_tool(path("review", "pay"))),
-        (in_tool, path("inner", inner=path("pay", "review")), path("inner", inner=path("review", "pay"))),
-        (beside_another, path("pay", "review"), path("review", "pay")),
-        (in_tool, parallel(["idle", "review"]), parallel(["review", "idle"])),
-        (looked_up, parallel("review"), path("idle")),
-        (looked_up, sending("pay"), sending("renamed")),
+        (in_tool_node, parallel("idle"), parallel("idle", "renamed")),
+        (in_tool, parallel("idle"), parallel("idle", "renamed")),
+        (in_tool_node, in_tool_node(path("pay", "review")), in_tool_node(path("pay", "idle"))),
+        (in_tool, parallel("review"), path("idle")),
+        (in_tool, sending("pay"), sending("renamed")),
     ],
 )
 def test_a_changed_subgraph_that_code_invokes_is_refused(around, old, new):
@@ -352,7 +339,7 @@ def test_a_changed_subgraph_that_code_invokes_is_refused(around, old, new):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("around", [in_tool, looked_up])
+@pytest.mark.parametrize("around", [in_tool_node, in_tool])
 def test_the_coming_nodes_of_a_tools_subgraph_may_change(around):
     deploy(around(path("review", "again", "pay", again=review)))
     outcome(job, answers=[lambda _: deploy(around(path("review", "added", "pay", "again", again=review))) or "a", "b"])
@@ -360,10 +347,10 @@ def test_the_coming_nodes_of_a_tools_subgraph_may_change(around):
 
 
 @pytest.mark.long
-def test_a_subgraph_that_is_looked_up_does_not_skip_its_join():
-    deploy(looked_up(parallel(["idle", "review"])))
+def test_the_subgraph_of_a_tool_does_not_skip_its_join():
+    deploy(in_tool(parallel(["idle", "review"])))
     with pytest.raises(tallystick.Invalid, match="node or join"):
-        outcome(job, answers=[lambda _: deploy(looked_up(parallel(["review", "idle"]))) or True])
+        outcome(job, answers=[lambda _: deploy(in_tool(parallel(["review", "idle"]))) or True])
 
 
 def routed(target):
@@ -380,7 +367,7 @@ def deferring():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("around", [in_tool, looked_up])
+@pytest.mark.parametrize("around", [in_tool_node, in_tool])
 @pytest.mark.parametrize(
     ("graph", "rounds"), [(routed("pay"), 2), (deferring(), 1), (sending("pay"), 1), (parallel(["idle", "review"]), 1)]
 )

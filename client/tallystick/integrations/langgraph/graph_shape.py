@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
-from langchain_core.runnables import RunnableLambda
 from langgraph.checkpoint.base import Checkpoint, CheckpointTuple
 from langgraph.checkpoint.serde.types import TASKS
 from langgraph.constants import START
@@ -39,19 +37,6 @@ def shape_of(graph: object) -> Shape:
         }
         for name, own in ends.items()
     }
-
-
-def graphs_called_by(graphs: list[Any], node: str, tool: str) -> list[Any]:
-    """Return the graphs that LangChain lists as dependencies of a node of these graphs, or of one of its tools."""
-    builders = [each.builder for each in graphs if isinstance(each, CompiledStateGraph)]
-    found: list[Any] = [each.nodes[node].runnable for each in builders if node in each.nodes]
-    for each in found:
-        inner = [getattr(each, "tools_by_name", {}).get(tool), getattr(each, "bound", None)]
-        for function in filter(None, (getattr(each, name, None) for name in ("func", "afunc", "coroutine"))):
-            with suppress(Exception):  # LangChain reads the attributes that the function names, which can fail.
-                inner += RunnableLambda(function).deps
-        found.extend(new for new in inner if id(new) not in map(id, found))
-    return [each for each in found if isinstance(each, CompiledStateGraph)]
 
 
 def due_nodes(found: CheckpointTuple | None) -> set[str]:

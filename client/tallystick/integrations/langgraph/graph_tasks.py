@@ -16,7 +16,6 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import product
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -35,10 +34,10 @@ from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops import LoopOptions, outline
 from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
 from tallystick.integrations._moved_keys import check_first_key
-from tallystick.integrations.langgraph import graph_shape
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
+from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, due_nodes, skips_node
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.limit_block import AROUND
@@ -116,9 +115,11 @@ class Part:
             calls, part = calls + len(part.inner), part.parent
         return calls == 1 and self.scope.may_suspend
 
-    def refuse_subgraph(self, problem: str = "no longer has a node or join at which it has stopped") -> Invalid:
+    def refuse_subgraph(self) -> Invalid:
         """Return the error for a changed subgraph. It also ends the task if its code catches it."""
-        self.refusal = Invalid(f"a subgraph of {self.label} {problem}. {graph_shape.DEPLOY_EARLIER}")
+        self.refusal = Invalid(
+            f"a subgraph of {self.label} no longer has a node or join at which it has stopped. {DEPLOY_EARLIER}"
+        )
         return self.refusal
 
     def timeout_error(self) -> TimeoutError:
@@ -141,9 +142,7 @@ class GraphTasks(BaseCallbackHandler):
 
     run_inline = raise_error = True
 
-    def __init__(
-        self, scope: Scope, graph: Any, turn: str, options: LoopOptions, timed_out: set[tuple[str, int]]
-    ) -> None:
+    def __init__(self, scope: Scope, turn: str, options: LoopOptions, timed_out: set[tuple[str, int]]) -> None:
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
         self.interrupted_steps: Final[set[str]] = set()
         self.finished_with_tools: Final[set[str]] = set()
@@ -155,9 +154,6 @@ class GraphTasks(BaseCallbackHandler):
         self._arguments: dict[str, list[Start]] = {}
         """By the `ns` of a task, the arguments of its `@task` calls."""
         self.interrupted: Final[dict[str, Part]] = {}
-        self._declared = [graph, *dict(graph.get_subgraphs(recurse=True)).values()]
-        self._called: dict[int, object] = {}
-        self._new_shapes: dict[str, list[graph_shape.Shape]] = {}
         self._due: dict[str, tuple[CheckpointTuple, Part]] = {}
         """By the `ns` of a subgraph that continues, its checkpoint and its caller, until its due nodes have run."""
         self._continued: dict[UUID, str] = {}
@@ -220,35 +216,17 @@ class GraphTasks(BaseCallbackHandler):
             return
         self._check_order(task, start := Start(digest_of(["subgraph", task.ns]), ns, content_digest(given)))
         self._note_starts(start)
-        self._check_shapes(ns, task, self._parts.get(run_id, task), due := graph_shape.due_nodes(found))
-        if found and due:  # LangGraph changes the checkpoint in place.
+        if found and due_nodes(found):  # LangGraph changes the checkpoint in place.
             self._due[ns] = found._replace(checkpoint=copy_checkpoint(found.checkpoint)), task
             self._continued[run_id] = ns
-
-    def _check_shapes(self, ns: str, task: Part, caller: Part, due: set[str]) -> None:
-        """Compare the subgraphs that the turn's shape lacks, such as a tool's, with those that were noted."""
-        node, tool = task.label.removeprefix("task/"), caller.label.removeprefix("tool/")
-        graphs = graph_shape.graphs_called_by([*self._declared, *self._called.values()], node, tool)
-        self._called.update({id(each): each for each in graphs})
-        is_declared = caller is task and len(graphs) == 1 and graphs[0] in self._declared
-        old = note.value["shapes"] if (note := self._note("shapes", self._turn + ns)) else []
-        shapes = [graph_shape.shape_of(each) for each in graphs if old or not is_declared]
-        if added := [each for each in shapes if each not in old]:
-            for name, gone in product(sorted(due), [each for each in old if each not in shapes]):
-                if all(changes := [graph_shape.change_at(name, gone, each) for each in added]):
-                    raise task.refuse_subgraph(f"has stopped at the node {name!r}, which {changes[0]}")
-            self._new_shapes[ns] = shapes
 
     def check_checkpoint(self, ns: str, new: Checkpoint | None) -> None:
         """Refuse the checkpoint of a subgraph that has skipped a due node. None stands for one with new input."""
         if (due := self._due.pop(ns, None)) and new:
-            if graph_shape.skips_node(due[0], new):
+            if skips_node(due[0], new):
                 raise due[1].refuse_subgraph()
-            if graph_shape.due_nodes(due[0]) & graph_shape.due_nodes(after := CheckpointTuple({}, new, {})):
+            if due_nodes(due[0]) & due_nodes(after := CheckpointTuple({}, new, {})):
                 self._due[ns] = after, due[1]
-        if shapes := self._new_shapes.pop(ns, None):
-            key = digest_of(["shapes", self._turn + ns])
-            self._on_loop(lambda: self._run.replay.notes.replace(BEGUN, key, {"shapes": shapes}))
 
     def check_arguments(self, given: object) -> None:
         """Do the same for a call of a `@task`, before its caller can get a stored result."""

@@ -271,7 +271,7 @@ class _Turn:
                 unused = {each[0]["key"]: each for of_task in answers.values() for each in of_task}
             resume: Any = Command(resume={key.partition(":")[0]: unused.pop(key)[1] for key in due}) if due else None
             value = resume if await self._has_begun() else await self._with_tool_results(given)
-            tasks = GraphTasks(scope, self._graph, self._name, self._options, timed_out)
+            tasks = GraphTasks(scope, self._name, self._options, timed_out)
             needed = {each["task"]: each for each, answer in reversed(unused.values()) if self._is_needed(each, answer)}
             for task, each in needed.items():
                 tasks.answers.expect_interrupt(task, each["calls_before"])
