@@ -33,7 +33,10 @@ async def answer(question: Question, dialog: ActionDialog) -> str:
             JsonValue(question.value)
     form, sender = form_for(question.response_schema), Answer(dialog.view.client, question)
     if is_hold(question.id):
-        text("With “keep”, the run uses the stored call. With “repeat”, the effect happens a second time.")
+        text(
+            "With “keep”, the run uses the stored call. With “repeat”, the effect happens a second time, unless the "
+            "run has been cancelled."
+        )
         form = _Form(Kind.CHOICE, tuple(_choices(cast("dict[str, JSON]", question.response_schema))))
     if form.kind is Kind.YES_NO:
         choices = {"No": partial(sender.send, False), "Yes": partial(sender.send, True)}  # noqa: FBT003
