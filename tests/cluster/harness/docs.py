@@ -254,12 +254,17 @@ class Reader:
     @asynccontextmanager
     async def _working(self, arguments: Sequence[str]) -> AsyncIterator[None]:
         words = (sys.executable, "-m", "tallystick_node.cli", "work", *arguments)
-        process = await asyncio.create_subprocess_exec(*words, cwd=self._folder, env=self._environment)
+        process = await asyncio.create_subprocess_exec(
+            *words, cwd=self._folder, env=self._environment, stdout=asyncio.subprocess.PIPE
+        )
         try:
+            async with asyncio.timeout(PYTEST_S):  # A reader waits for this line too. The SDKs are slow to import.
+                assert (await process.stdout.readline()).startswith(b"Worker ")
             yield
             process.terminate()
             async with asyncio.timeout(PROGRAM_S):
-                assert await process.wait() == 0, "`tallystick work` has failed"
+                await process.communicate()
+            assert process.returncode == 0, f"`tallystick work` ended with {process.returncode}"
         finally:
             with suppress(ProcessLookupError):
                 process.kill()
