@@ -22,6 +22,6 @@ GUARDS = (
         replaced(replicated_log, "_recheck", lambda: None),
         _run,
         promises=("access",),
-        seeds=(0,),
+        seeds=(4,),
     ),
 )

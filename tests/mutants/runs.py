@@ -39,5 +39,5 @@ GUARDS = (
     Guard("run-order", replaced(ResultOrder, "wait", _nothing), _run, _SECOND_WAY, seeds=(10,)),
     Guard("run-counts", replaced(Counts, "_take", lambda *_: 1), _run, _SECOND_WAY, seeds=(6,)),
     Guard("run-counts-after-done", replaced(Wanted, "fits", lambda *_: True), _run, _SECOND_WAY, seeds=(5,)),
-    Guard("run-children", replaced(ChildCall, "keep", _nothing), _run, _SECOND_WAY, seeds=(6,)),
+    Guard("run-children", replaced(ChildCall, "keep", _nothing), _run, _SECOND_WAY, seeds=(18,)),
 )

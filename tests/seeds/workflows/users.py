@@ -263,7 +263,9 @@ class Users:
             await answered(first.cancel)
             await _until_ended(last)
             if (status := await answered(planned.status)) is not RunStatus.QUEUED:
-                self._records.complaints.append(f"ends: the planned run of {planned.agent} is {status}")
+                has_begun = (await answered(planned.info)).started is not None
+                promise, wrong = ("timers", "began before its time") if has_begun else ("ends", f"is {status}")
+                self._records.complaints.append(f"{promise}: the planned run of {planned.agent} {wrong}")
             await answered(partial(middle[0].cancel, descendants=True))
             await _until_ended(planned)
             await asyncio.sleep(_CHAIN_S)
