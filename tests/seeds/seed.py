@@ -42,6 +42,9 @@ WORKFLOWS_EVERY = 10
 TEAMS_EVERY = 20
 """In one seed of this many, the last, there are both workflows and shared documents, so teams are at work."""
 
+OUTPUT_KEPT_S = 3 * 86_400.0
+"""The checks read the output of every run, and before that, cluster time may jump from a day behind to a day ahead."""
+
 
 @dataclass(frozen=True, slots=True)
 class SeedPassed:
@@ -152,6 +155,7 @@ def run_seed(plan: Plan, script: Sequence[Step] | None = None) -> SeedPassed | S
         clock_jump_wait_s=GRACE_S,
         payload_grace_s=GRACE_S,
         retention_every_s=EVERY_S,
+        run_output_kept_s=OUTPUT_KEPT_S,
         identity=ADMIN if plan.has_access else "",
         skip_idle=False,  # these runs test the nodes, also between faults
     ) as cluster:
