@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import math
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -26,6 +26,7 @@ INPUT_TOKENS, OUTPUT_TOKENS = 10, 3
 SCRIPTS = {
     "buy": [[("pay", 9), ("pay", 9)], [("refund", 5)]],
     "wait": [[("pay", 1), ("pay", 0)]],
+    "twice": [[("pay", 3)], [("pay", 4)]],
     "fail": [[("pay", 2)]],
 }
 """The tool calls of the model's replies, before it answers with text. A payment of 0 never ends."""
@@ -60,6 +61,7 @@ class World:
 
     prompt: str = "Be brief."
     is_down: bool = True
+    question_id: str = ""
     bank: dict[str, int] = field(default_factory=dict)
     begun: Counter[object] = field(default_factory=Counter)
     finished: dict[object, float] = field(default_factory=dict)
@@ -94,6 +96,8 @@ async def model(messages):
 
 async def pay(amount: int) -> str:
     """Pay an amount."""
+    if world.question_id:
+        await tallystick.current_run().agent.ask("Pay?", id=world.question_id)
     key = tallystick.current_run().effect_key
     assert key
     world.begun[key] += 1
@@ -174,6 +178,53 @@ class DurableScenario:
             assert not (await run.info()).warnings
             assert len(world.bank) == 2
             assert set(world.begun.values()) == {1}
+
+        simulate(scenario)
+
+    @pytest.mark.slow
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("text", "is_race"), [("wait", True), ("buy", True), ("wait", False)])
+    def test_a_turn_that_is_cut_short_is_saved_once_or_warns(self, text, is_race):
+        turn = self.turn.function
+
+        @tallystick.workflow(strict=True)
+        async def impatient(agent, text, is_race):
+            if is_race:
+                await agent.first(turn=turn(agent, text), late=agent.sleep(20))
+            else:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(turn(agent, text), 20)
+            await agent.sleep(60)
+
+        async def scenario(cluster, client):
+            async with client.worker(self.turn, impatient):
+                run = await client.agent("ann").start(impatient, text, is_race)
+                await run.result()
+                assert await self._say(client, "hello") == "done: hello"
+            texts = [each.text for each in await self.conversation(client, "ann")]
+            warnings = (await run.info()).warnings
+            if is_race or text in texts:
+                booked = [each for each in texts if each.startswith("booked")]
+                assert (texts.count(text), booked) == (1, ["booked 9"] * 2 if text == "buy" else ["booked 1"])
+                assert not warnings
+            else:
+                assert ["lacks that turn" in each for each in warnings] == [True]
+            assert len(world.bank) == 2
+
+        simulate(scenario)
+
+    @pytest.mark.slow
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("text", "warnings"), [("twice", 1), ("fail", 0)])
+    def test_tool_calls_warn_if_they_share_the_id_of_a_question(self, text, warnings):
+        async def scenario(cluster, client):
+            world.question_id, world.is_down = "confirm", False
+            async with client.worker(self.turn):
+                run = await client.agent("ann").start(self.turn, text)
+                await has_status(run, "waiting")
+                await client.answer("confirm", value=True, agent="ann")
+                await run.result()
+            assert ["approve both" in each for each in (await run.info()).warnings] == [True] * warnings
 
         simulate(scenario)
 

@@ -11,11 +11,31 @@ from tallystick._model.digests import digest_of
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN, Note
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of
 
 _LATE_CANCEL_S: Final = 60.0
 """A cancel may come this much later in a replay. After that the call is made, since the code may have changed."""
+
+
+def check_cut_turn(scope: Scope | None) -> bool:
+    """Return whether to save a turn that got a `CancelledError` after a tool call, and warn if it may get lost.
+
+    The run's cancel and a lost race are final. After any other cancel, a retry continues the turn and saves all of it.
+    """
+    if scope is None or (execution := execution_of(scope)) is None or execution.suspension.over.done():
+        return False
+    has_lost = any(each.is_stopped for around in scope.chain for each in contestants_in(around))
+    if has_lost or execution.cancellation.is_delivered:
+        return True
+    warning = (
+        "a turn was stopped after a tool call, for example by asyncio.timeout. Unless it is retried, its conversation "
+        "lacks that turn, so the model may repeat the call. Use agent.first(turn=..., late=agent.sleep(...)) instead"
+    )
+    warn_once(warning)
+    scope.run.replay.notes.add_warning(digest_of(["cut turn", scope.id]), warning)
+    return False
 
 
 class LoopEnd:

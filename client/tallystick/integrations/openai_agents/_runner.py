@@ -14,11 +14,11 @@ import agents
 from agents import Agent, RunConfig, Runner, RunResult, RunResultStreaming, RunState, StreamEvent, TResponseInputItem
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 
+from tallystick.integrations._loop_ends import check_cut_turn
 from tallystick.integrations._loops import (
     LoopOptions,
     Price,
     StepOptions,
-    is_cancelled,
     open_loop,
     outline,
     unsupported,
@@ -125,7 +125,7 @@ async def _run(
         except asyncio.CancelledError:
             if session is None:
                 copies.loop.warn_if_cancelled_after_tools("Pass a session")
-            elif copies.tool_items and is_cancelled(copies.loop.scope):
+            elif copies.tool_items and check_cut_turn(copies.loop.scope):
                 await session.store(copies.tool_items)
             raise
         except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered):

@@ -1,4 +1,4 @@
-"""Save what a turn has done if its workflow is cancelled, so that the next turn doesn't repeat its tool calls."""
+"""Save what a turn has done if it is cancelled, so that the next turn doesn't repeat its tool calls."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pydantic_ai import Conversation, capture_run_conversation
 from pydantic_ai.conversation_store import ConversationStore
 from pydantic_ai.messages import ModelMessage, repair_messages
 
-from tallystick.integrations._loops import is_cancelled
+from tallystick.integrations._loop_ends import check_cut_turn
 from tallystick.runs.current import CURRENT
 
 MESSAGES_TO_SAVE: Final[ContextVar[Callable[[], list[ModelMessage]]]] = ContextVar("tallystick_turn", default=list)
@@ -37,7 +37,7 @@ async def open_turn(store: ConversationStore, conversation_id: str, scope: str |
             yield await load()
         except asyncio.CancelledError:
             calls = [each for each in new_messages() if each.kind == "response" and each.tool_calls]
-            if calls and captured.conversation and is_cancelled(CURRENT.get()):
+            if calls and captured.conversation and check_cut_turn(CURRENT.get()):
                 newest = await load()  # The cancel may have come during or after the block's own save.
                 if all(each.run_id != calls[-1].run_id for each in newest.messages):
                     newest.messages += repair_messages(new_messages())
