@@ -18,7 +18,7 @@ from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates
 from tallystick.runs.equal_calls import Origin, Origins
-from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, call_name, call_parts, stored_label
+from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, STEP, call_name, call_parts, stored_label
 from tallystick.runs.log import RunLog, returning
 from tallystick.runs.mix_ups import MixUps
 from tallystick.runs.notes import DIVERGED, KEPT, PASSED, Note, Notes
@@ -301,6 +301,8 @@ def _difference(call: Call, stored: StoredCall) -> str:
         return ", whose identified_by has changed since its stored call"
     if call.identified_by and stored.origin.effect != call.effect:
         return " for an agent of another name than before"
+    if call.identified_by and call.effect != STEP and stored.origin.identity != call.identity:
+        return " for an agent or graph that is run with another key than before"
     if call.identified_by or call_parts(stored.name)[1] == call.digest:
         return " at another place than it did before"
     return " with other arguments than it did before"

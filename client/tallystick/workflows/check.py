@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn, cast
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.leases.lease import ClaimedLease
-from tallystick.runs.identity import CHILD, IN_LOOP, LIMIT, NAMED_STEP, STEP
+from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP
 from tallystick.runs.log import AgentLog, StoredStep
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
@@ -259,8 +259,8 @@ class _DryExecution(Execution):
             return stored.is_redefined or (
                 (is_passed or (label == NAMED_STEP and bool(origin.outer))) and not origin.in_handler
             )
-        if origin.identified_by and origin.effect != STEP:  # A tool's agent may have got another name or key.
-            return bool(origin.outer) or any(each.step and each.step.step.identified_by == IN_LOOP for each in new)
+        if origin.identified_by and origin.effect != STEP:  # Its loop may have another name, key or outer step.
+            return bool(origin.outer) or any(each.step for each in new)
         if origin.identified_by:
             # The step around it, its name, or the values that identify it may have changed.
             return bool(origin.outer) or stored.is_undefined or is_passed
