@@ -20,6 +20,8 @@ STREAMS_WOKEN: Final = 32
 """Waits that continue in one pass of the event loop."""
 IDLE_S: Final = 10.0
 """Time after which a stream without calls is closed, since a node serves a limited number of streams."""
+CLOSE_S: Final = 1.0
+"""How long closing a stream waits for gRPC to confirm that it is cancelled."""
 UNSUPPORTED_S: Final = 60.0
 """Time after which a node without this service is asked again: it may have been upgraded."""
 FRAME_BYTES: Final = 4 * 1024 * 1024

@@ -283,8 +283,12 @@ class _CallStream:
         self._exchange.cancel()
         self._stream.cancel()
         tasks = [task for task in (self._writing, self._reading, self._opening) if task is not None]
-        for task in tasks:
-            task.cancel()
+        try:
+            # gRPC ends the pending read from a thread, and logs an error if this event loop has closed by then.
+            await asyncio.wait((self._reading,), timeout=limits.CLOSE_S)
+        finally:
+            for task in tasks:
+                task.cancel()
         await asyncio.wait(tasks)
 
     def _check_idle(self, last_id: int) -> None:

@@ -44,6 +44,19 @@ async def test_a_slow_call_holds_nobody_up(serving) -> None:
         assert await slow == b"<wait>"
 
 
+async def test_closing_lets_grpc_end_its_read_while_the_event_loop_runs(serving, monkeypatch) -> None:
+    monkeypatch.setattr(call_limits, "CLOSE_S", TIMEOUT_S)
+    async with serving() as it:
+        waiting = asyncio.ensure_future(it.call(b"wait", timeout=TIMEOUT_S))
+        await until(lambda: it.echo.waiting == 1)
+        reading = it.channel._stream._reading
+        await it.channel.close()
+        assert reading.done()
+        assert reading.cancelling() == 0  # A read whose task is cancelled stays pending in gRPC's thread.
+        with pytest.raises(asyncio.CancelledError):
+            await waiting
+
+
 async def test_a_large_answer_comes_in_parts_between_the_others(serving) -> None:
     async with serving() as it:
         large = asyncio.ensure_future(it.call(b"large", timeout=TIMEOUT_S))
