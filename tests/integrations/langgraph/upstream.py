@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 
 from tallystick.testing import LocalCluster
@@ -29,16 +30,25 @@ def unpack_tests(folder):
     download = ["pip", "download", "--quiet", "--no-deps", "--no-binary", "langgraph", "--dest", folder]
     subprocess.run([sys.executable, "-m", *download, f"langgraph=={version}"], check=True)
     name = f"langgraph-{version}"
-    subprocess.run(["tar", "-xf", f"{name}.tar.gz", "--strip-components=1", f"{name}/tests"], cwd=folder, check=True)
+    members = [f"{name}/tests", f"{name}/uv.lock"]
+    subprocess.run(["tar", "-xf", f"{name}.tar.gz", "--strip-components=1", *members], cwd=folder, check=True)
     shutil.copy(Path(__file__).with_name("upstream_fixtures.py"), folder)
     with (folder / "tests" / "conftest.py").open("a") as conftest:
         conftest.write("\nfrom upstream_fixtures import *\n")
+
+
+def match_lock_file(python, folder):
+    """Leaves only the langchain-core that the tests were written for, since they compare its events exactly."""
+    locked = {each["name"]: each.get("version") for each in tomllib.loads((folder / "uv.lock").read_text())["package"]}
+    for change in (["uninstall", "langchain"], ["install", f"langchain-core=={locked['langchain-core']}"]):
+        subprocess.run([sys.executable, "-m", "uv", "--quiet", "pip", *change, "--python", python], check=True)
 
 
 def main():
     python = install("langgraph", "newest", name_suffix="-suite", more=NEEDED)
     with tempfile.TemporaryDirectory() as folder, LocalCluster(1).sync() as cluster:
         unpack_tests(Path(folder))
+        match_lock_file(python, Path(folder))
         command = [python, "-m", "pytest", "-q", "-p", "no:asyncio", "--timeout=300", "--snapshot-warn-unused"]
         environment = os.environ | ENVIRONMENT | {"SUITE_ENDPOINTS": ",".join(cluster.endpoints)}
         return subprocess.run([*command, *sys.argv[1:]], cwd=folder, env=environment, check=False).returncode

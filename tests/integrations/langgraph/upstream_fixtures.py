@@ -6,7 +6,6 @@ import os
 import secrets
 
 import pytest
-from langgraph.checkpoint.memory import InMemorySaver
 
 from tallystick.integrations.langgraph import TallystickSaver, TallystickStore
 
@@ -18,12 +17,6 @@ _OWN_CLASSES = [
     ("tests.test_pregel", "Input"),
     ("tests.test_pydantic", "FunctionalState"),
 ]
-_FAILING_IN_MEMORY = {
-    "tests/test_large_cases.py::test_weather_subgraph",
-    "tests/test_large_cases_async.py::test_weather_subgraph",
-    "tests/test_pregel_async.py::test_imp_exception",
-}
-"""These also run with LangGraph's own saver. They may fail with ours only as long as they fail with that one."""
 
 
 def _made(kind, **options):
@@ -31,16 +24,16 @@ def _made(kind, **options):
     return kind(os.environ["SUITE_ENDPOINTS"], namespace=namespace, **options)
 
 
-@pytest.fixture(params=["tallystick", "reference"])
-def sync_checkpointer(request):
+@pytest.fixture(params=["tallystick"])
+def sync_checkpointer():
     with _made(TallystickSaver, allowed_types=_OWN_CLASSES) as saver:
-        yield saver if request.param == "tallystick" else InMemorySaver()
+        yield saver
 
 
-@pytest.fixture(params=["tallystick", "reference"])
-async def async_checkpointer(request):
+@pytest.fixture(params=["tallystick"])
+async def async_checkpointer():
     async with _made(TallystickSaver, allowed_types=_OWN_CLASSES) as saver:
-        yield saver if request.param == "tallystick" else InMemorySaver()
+        yield saver
 
 
 @pytest.fixture(params=["tallystick"])
@@ -56,12 +49,4 @@ async def async_store():
 
 
 def pytest_collection_modifyitems(items):
-    chosen = []
-    for item in items:
-        kinds = {item.callspec.params.get(name) for name in _REPLACED} if hasattr(item, "callspec") else set()
-        if item.nodeid.partition("[")[0] in _FAILING_IN_MEMORY:
-            item.add_marker(pytest.mark.xfail(reason="it fails with InMemorySaver", raises=AssertionError, strict=True))
-            chosen.append(item)
-        elif not _REPLACED.isdisjoint(item.fixturenames) and "reference" not in kinds:
-            chosen.append(item)
-    items[:] = chosen
+    items[:] = [item for item in items if not _REPLACED.isdisjoint(item.fixturenames)]
