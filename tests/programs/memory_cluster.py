@@ -37,6 +37,18 @@ class _Log:
     mutations: list[state_pb2.DecidedMutation] = field(default_factory=list)
     steps: dict[str, step_pb2.StepInfo] = field(default_factory=dict)
 
+    @property
+    def lasting(self) -> list[step_pb2.StepInfo]:
+        """The last attempts at the steps whose names belong to no run, the newest first."""
+        steps = (step for name, step in self.steps.items() if not name.startswith("run::"))
+        return sorted(steps, key=lambda step: -step.begun_seq)
+
+    @property
+    def ends_run(self) -> bool:
+        return any(
+            name.endswith(".ended") and step.ended_seq == len(self.mutations) for name, step in self.steps.items()
+        )
+
 
 class MemoryCluster:
     """Has the methods of `SimCluster` that histories use."""
@@ -126,7 +138,8 @@ class _Namespace:
     def AcquireLease(self, request):
         lease = {"epoch": 1, "ttl_ms": 10**9, "holder": request.holder}
         agent, steps = request.agent.agent, []
-        for name, step in sorted(self._logs.get(agent, _Log()).steps.items()):
+        log = self._logs.get(agent, _Log())
+        for name, step in sorted(log.steps.items()):
             if name.startswith(request.run_prefix):
                 kept = {key: getattr(step, key) for key in ("name", "attempt", "begun_seq", "ended_seq", "result")}
                 is_completed = step.status == step_pb2.STEP_STATUS_COMPLETED
@@ -134,8 +147,9 @@ class _Namespace:
                 if name.endswith(".ended") and is_completed:
                     break
         has_questions = any(name.startswith(prefix_of_questions(agent)) for name in self._logs)
-        seq = len(self._logs.get(agent, _Log()).mutations)
-        start = {"steps": steps, "has_all_steps": True, "has_questions": has_questions, "seq": seq}
+        start = {"steps": steps, "has_all_steps": True, "has_questions": has_questions, "seq": len(log.mutations)}
+        start["has_no_lasting_steps"] = not log.lasting
+        start["may_have_lasting_steps"] = bool(log.lasting) and not log.ends_run
         return lease_pb2.AcquireLeaseResponse(lease=lease, may_defer_begins=True, run_start=start)
 
     def ReleaseLease(self, _request):
@@ -189,6 +203,7 @@ class _Namespace:
                 attempt=request.retry_of + 1,
                 effect_key=f"{request.agent.agent} {request.name}",
                 begun_seq=seq,
+                input_digest=request.input_digest,
             )
         return step_pb2.BeginStepResponse(step=step, granted=is_granted, may_change_state=True)
 
@@ -222,6 +237,10 @@ class _Namespace:
         return step_pb2.GetStepResponse(step=self._log(request).steps[request.name])
 
     def ListSteps(self, request):
+        if request.HasField("lasting"):
+            before_seq = request.lasting.before_seq or math.inf
+            steps = [step for step in self._log(request).lasting if step.begun_seq < before_seq][: request.limit]
+            return step_pb2.ListStepsResponse(steps=steps, more=len(steps) == request.limit, is_selected=True)
         steps = [step for name, step in sorted(self._log(request).steps.items()) if name > request.after]
         if request.results_only:
             steps = [step for step in steps if step.status == step_pb2.STEP_STATUS_COMPLETED]
