@@ -11,6 +11,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.question_names import id_in_workflow, is_hold
 from tallystick.errors import Conflict
+from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import ASK, ONCE, call_name
 from tallystick.runs.log import returning
 from tallystick.runs.notes import ASKED, WAIT
@@ -100,13 +101,17 @@ class Asking:
         if steps and not (is_in_adapter or replay.notes.get(ASKED, key)):
             way, had_key = [*(each.id for each in steps), key], [each.id for each in steps if each.has_read_key]
             value = {"call": call.name, "id": question.id, "next": dict(pairwise(way)), "had_key": had_key}
+            callers = (*call.caller.scope.after_done, call.caller)
+            if items := [item for each in callers for item in Origin(each.made_for, within=each.within).items]:
+                value["items"] = items
             replay.notes.add(ASKED, key, value, replay.cause)
             await replay.notes.write()
 
     async def _time_left_s(self, call: Call, timeout_s: float | None) -> float | None:
         """Return what is left of a plain run's wait, which may have begun in an earlier execution."""
         now_ms, wait = self._unix_ms(), self._replay.notes.get(WAIT, call.key)
-        if wait is None and (timeout_s or call.needs_origin):
+        is_ambiguous = call.caller.asked and self._replay.questions.has_several(call.digest)
+        if wait is None and (timeout_s or call.needs_origin or is_ambiguous):
             wait = self._replay.add_note(WAIT, call, since_unix_ms=now_ms)
         await self._replay.notes.write()
         if wait is None or not timeout_s:

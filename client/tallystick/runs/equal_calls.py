@@ -63,6 +63,12 @@ class Origin:
         return self.outer.split(",") if self.outer else []
 
     @property
+    def items(self) -> list[str]:
+        """The shortened digests of all steps for which `done()` had said no."""
+        steps = [self.made_for[:ITEM_CHARS], *(each.partition(":")[2] for each in self.within.split(","))]
+        return [each for each in steps if each]
+
+    @property
     def is_skippable(self) -> bool:
         """Whether `done()` may make a later execution skip the call."""
         return bool(self.made_for or self.within or self.outer_done)
@@ -156,6 +162,7 @@ class Origins:
         self._made_for: dict[tuple[str, str], list[int]] = defaultdict(list)
         self._begun_seqs: dict[tuple[str, int], int] = {}
         self._done_seqs: dict[str, int] = {}
+        self._ended_seqs: dict[str, int] = {}
         self._reading = asyncio.Lock()
 
     def add(self, digest: str, count: int, origin: Origin | int, seq: int = 0) -> None:
@@ -171,13 +178,21 @@ class Origins:
     def add_done(self, step: str, ended_seq: int) -> None:
         """Record where a step has ended for which `done()` says yes, by its digest."""
         self._done_seqs[step[:ITEM_CHARS]] = ended_seq
+        self.add_ended(step, ended_seq)
+
+    def add_ended(self, step: str, ended_seq: int) -> None:
+        """Record where the last attempt at a step has ended, even if it failed or `done()` is not asked about it."""
+        self._ended_seqs[step[:ITEM_CHARS]] = ended_seq
 
     def is_for_item(self, digest: str, count: int, within: str) -> bool:
         """Return whether a call was made between `done(x)` and the end of x, unless the code is `within` x again."""
         origin, seq = self._known[digest].get(count, Origin()), self._begun_seqs.get((digest, count), math.inf)
-        steps = [origin.made_for[:ITEM_CHARS], *(each.partition(":")[2] for each in origin.within.split(","))]
-        items = [each for each in steps if each and each not in within]
-        return origin is not _COMPACTED and any(seq < self._done_seqs.get(each, math.inf) for each in items)
+        items = [each for each in origin.items if each not in within]
+        return origin is not _COMPACTED and any(seq < self._ended_seqs.get(each, math.inf) for each in items)
+
+    def is_done_since(self, items: Iterable[str], seq: int) -> bool:
+        """Return whether one of these steps has ended after a seq, so that the code may skip what it did there."""
+        return any(seq < self._done_seqs.get(each, 0) for each in items)
 
     def is_past_item(self, origin: Origin, seq: int) -> bool:
         """Return whether a stored call began after the step that it was made for had ended."""

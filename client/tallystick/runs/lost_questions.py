@@ -27,7 +27,8 @@ async def call_with_answers(step: Scope, label: str, function: Callable[[], Awai
     def check(notes: list[Note], *, may_refuse: bool = True, may_warn: bool = True) -> None:
         nonlocal is_refused
         held = (each for each in notes if replay.notes.get(ASKED, each.key))
-        skipped = [each for each in held if each.value["next"][step.id] not in step.asked]
+        needed = (each for each in held if not replay.origins.is_done_since(each.value.get("items", ()), each.seq))
+        skipped = [each for each in needed if each.value["next"][step.id] not in step.asked]
         is_refused |= bool(skipped) and may_refuse and replay.divergence.is_strict
         if is_refused:  # This lasts, since the step may catch the error.
             raise Invalid(f"{problem}. Deploy the earlier code and retry the run, or start a new run")

@@ -38,6 +38,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.contestants import Contestant, MadeCall, contestants_in, record_effect
 from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
+from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
 from tallystick.runs.failures import cancels_of_task, is_own_cancel
 from tallystick.runs.former_calls import Values, find_former
 from tallystick.runs.identity import (
@@ -247,11 +248,12 @@ class Replay:
         self._agent, self._module, self._classes = agent, module, classes
         self._gate, self._rng, self.guard = gate, rng, guard
         self._completed: dict[str, int] = {}
+        self.questions: Final = EqualQuestions(run, self.origins, self.notes, self._completed)
         self._key_readers: set[str] = set()
         self._spare_copies: SpareCopies = {}
 
     async def load(self, steps: Sequence[EarlierStep]) -> None:
-        """Learn what earlier executions have stored."""
+        """Learn what earlier executions have stored. A plain run loads its lasting steps first."""
         self.stored.load(steps)
         for step in steps:
             label, digest, count = call_parts(step.name)
@@ -259,7 +261,13 @@ class Replay:
             self.origins.add(digest, count, step.begun_seq)
             if step.is_completed:
                 self._completed[step.name] = step.ended_seq
-        for note in await self.notes.load(steps):
+        notes = await self.notes.load(steps)
+        if not self.control:
+            self.questions.load(steps, notes)
+            for each in self.stored.lasting.values():  # A replay doesn't ask `done()` inside a block that it skips.
+                if each.step and each.step.ended_seq:
+                    self.origins.add_ended(each.id, each.step.ended_seq)
+        for note in notes:
             if note.kind in (FAILURE, WAIT):
                 self.origins.add(note.value["digest"], note.value["count"], Origin.of(note.value["origin"]), note.seq)
             elif note.kind == KEYED:
@@ -390,6 +398,7 @@ class Replay:
             each.call_ends(call.key)
         if call.label == ASK and call.key and call.has_lost and isinstance(error, asyncio.CancelledError):
             caller.scope.open_questions[call.digest, caller.made_for] = call.count  # as after a timeout
+            self.questions.record_lost(call.key)
         if call.effect and error is None:
             caller.scope.chain[0].failures.effect_ends(call.label, caller.handling)
         if self.control:
@@ -400,8 +409,11 @@ class Replay:
     async def _identify(self, call: Call) -> None:
         """Equal calls are counted, so each happens. Calls inside a step count from 1 in each attempt."""
         caller, scope = call.caller, call.caller.scope
+        wait = 0 if call.is_question else 1
+        if call.is_question and scope.asked_done:
+            _, call.count, wait = await self.questions.choose(caller, call.digest)
         # After `done()` a former call takes no count, since that may be the count of a later equal call.
-        if not (scope.asked_done and self.stored.by_name and await self._take_former(call)):
+        elif not (scope.asked_done and self.stored.by_name and await self._take_former(call)):
             call.count = await self._take_count(call)
             if self.stored.by_name and not scope.asked_done:
                 await self._take_former(call)
@@ -423,9 +435,11 @@ class Replay:
         origin = Origin(*place, *effect, classes, self._classes, in_handler, call.given)
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
-        wait = scope.counts.next(f"{call.digest}:{count}") if call.is_question else 1
+        wait = wait or scope.counts.next(f"{call.digest}:{count}")
+        if call.is_question and not self.control:
+            self.questions.take(caller, Wait(call.digest, count, wait), origin)
         call.name = call.name or call_name(self.run_name, call.label, call.digest, count)
-        call.key, call.cause = digest_of([call.digest, count, wait]), origin.cause
+        call.key, call.cause = call_key(call.digest, count, wait), origin.cause
         if call.effect or call.once_per is not None or self.before_cancel:
             self.divergence.take_kept_name(call)
         scope.record_call(call.name)

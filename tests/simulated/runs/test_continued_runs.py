@@ -716,3 +716,48 @@ def test_an_edit_does_not_repeat_an_effect_that_is_made_whatever_done_says(world
     """
     assert world.play(edited_campaign(world, body)) == ["Killed", "ok"]
     assert world.effects == ["ann", "ann", ("ann", None), "bob", "bob", ("bob", None)]
+
+
+@pytest.mark.parametrize("is_skipped", [False, True])
+def test_a_question_that_lost_a_race_leaves_its_answer_to_the_next_one_after_done(world, is_skipped):
+    async def ship(agent):
+        if not (is_skipped and await world.send.done("ann")):
+            await agent.first(person=agent.ask("Go?"), service=world.flaky("quote", 1))
+            await world.send("ann")
+        if world.execution == 1:
+            await world.client.answer((await anext(world.client.questions())).id, value=False)
+        if not is_skipped:
+            await world.send.done("ann")
+        assert await agent.ask("Go?") is False
+        world.kill(1)
+        assert await agent.ask("Go?", timeout_s=0) is True
+
+    assert world.play(ship) == ["Killed", "TimeoutError", "ok"]
+
+
+def test_a_poll_after_a_skipped_block_still_gets_the_answer_to_its_question(world):
+    async def ship(agent):
+        if not await world.send.done("ann"):
+            with suppress(TimeoutError):
+                await agent.ask("Go?", timeout_s=1)
+            await world.send("ann")
+        await agent.ask("Go?", timeout_s=0)
+        world.kill(2)
+
+    assert world.play(ship) == ["TimeoutError", "Killed", "ok"]
+
+
+def test_forgotten_waits_after_done_do_not_share_one_answer(world):
+    answers = []
+
+    async def ship(agent):
+        await world.send.done("ann")
+        for _ in range(2):
+            with suppress(TimeoutError):
+                answers.append((world.execution, await agent.ask("Go?", timeout_s=1)))
+        if not answers:
+            raise LookupError
+        world.kill(2)
+
+    assert world.play(ship) == ["LookupError", "Killed", "ok"]
+    assert answers == [(2, True), (3, True)]

@@ -10,6 +10,8 @@ from tests.mutants.runs import GUARDS
 from tests.programs.histories import USUAL, run_seed, shrink
 from tests.programs.program import Statement
 
+ASK = ("try", ["ask_with_timeout"], [])
+
 
 def passes(seed, histories=USUAL, program=None, *, has_node=False):
     failure = run_seed(seed, histories, program, has_node=has_node)
@@ -24,6 +26,11 @@ def block(*statements, numbers=None):
         Statement(next(numbers), kind, tuple(block(*inner, numbers=numbers) for inner in blocks))
         for kind, *blocks in parts
     )
+
+
+def done(*statements):
+    """Return a loop that skips these statements for the items that are done."""
+    return "done", statements, ["once"]
 
 
 @pytest.mark.slow(keep=1)
@@ -68,6 +75,20 @@ def test_an_inner_failure_holds_until_the_outer_one_is_stored(outer):
 def test_a_call_after_an_inner_done_belongs_to_the_outer_item(call):
     for seed in range(4):
         passes(seed, ["everywhere"], block(("done", [call, ("done", [], ["once"]), call], ["once"]), call))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("before", [[ASK, done()], [done(ASK)], [ASK, done(ASK, done(ASK), ASK)]])
+def test_equal_questions_around_done_keep_their_timeouts_and_answers(before):
+    for seed in (2, 4, 5, 21):
+        passes(seed, ["late", "refactored"], block(*before, ASK))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("skipped", [ASK, ("nested", [ASK])])
+def test_a_question_that_done_skips_in_a_step_raises_no_alarm(skipped):
+    for seed in range(3):
+        passes(seed, ["everywhere"], block(("nested", [ASK, done(skipped), ASK])))
 
 
 @pytest.mark.slow
