@@ -55,6 +55,7 @@ ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 HOOK_WARNING: Final = "hooks get the result of the tool {!r} as stored JSON or text, not as its object. Return JSON"
 REFUSED: Final = "This tool call was refused, and has not been made."
 NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
+UNRELEASED: Final = "This call has finished, but the turn ended before its result was released."
 
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
 _MILLION: Final = 1_000_000
@@ -165,6 +166,7 @@ class Loop:
         *,
         may_suspend: bool = False,
         is_tool: bool = False,
+        is_effect: bool = False,
         only_asks: bool = False,
     ) -> Any:
         """Return the result of `body`, as a step. Calls with the same label and place are counted.
@@ -172,6 +174,7 @@ class Loop:
         Args:
             may_suspend: a wait in `body` suspends the run, and `body` then runs again from its top.
             is_tool: `body` calls a tool, which may have effects and may suspend the run.
+            is_effect: the call stands for later effects, so a replay is checked here as it is before a tool.
             only_asks: `body` asks a question for the framework, and does nothing else.
         """
         outer = _scope()
@@ -192,7 +195,9 @@ class Loop:
                 _scope().blocking_agent = partial(_blocking_agent, BorrowedPortal(), outer.run.cancels.new_task())
             return await (call_checked(_scope(), label, body) if is_tool and outer.run.workflow else body())
 
-        step = replace(_STEP, label=label, name=label, retry=retry, is_tool=is_tool, only_asks=only_asks)
+        step = replace(
+            _STEP, label=label, name=label, retry=retry, is_tool=is_tool, is_effect=is_effect, only_asks=only_asks
+        )
         async with end.calling(label, call_digest(label, outer.inside, {"loop": self.id, "place": place})) as name:
             if label == f"model/{self.name}":
                 self._replies.append(name)

@@ -440,7 +440,7 @@ class Replay:
             self.questions.take(caller, Wait(call.digest, count, wait), origin)
         call.name = call.name or call_name(self.run_name, call.label, call.digest, count)
         call.key, call.cause = call_key(call.digest, count, wait), origin.cause
-        if call.effect or call.once_per is not None or self.before_cancel:
+        if call.effect or call.once_per is not None or self.before_cancel or self.divergence.kept:
             self.divergence.take_kept_name(call)
         scope.record_call(call.name)
         for each in call.contestants:

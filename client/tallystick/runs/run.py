@@ -216,7 +216,7 @@ class Run:
             call.effect, call.identified_by, call.identity = STEP, digest_of([*step.identified_by]), digest_of(identity)
             call.given = step_call.digest
         elif step.identified_by == IN_LOOP:
-            if step.is_tool or step.label == "graph.begin":  # Any node of a graph may have an effect.
+            if step.is_tool or step.is_effect:
                 agent, *key_and_count = cast("list[JSON]", identity["loop"])
                 call.effect, call.identified_by, call.identity = digest_of(agent), "loop", digest_of(key_and_count)
         elif step.identified_by:

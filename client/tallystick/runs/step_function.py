@@ -58,6 +58,7 @@ class StepFunction:
         accepts: its signature without the parameters that the run fills.
         replacements: what tests have put in place of its body.
         is_tool: it calls a tool in the loop of a framework's agent, and so counts as an effect.
+        is_effect: it is another call of such a loop that counts as an effect.
         only_asks: it asks a question for a framework, and runs no code of the program.
     """
 
@@ -72,6 +73,7 @@ class StepFunction:
     types: Types = field(repr=False)
     replacements: list[Callable[..., object]] = field(default_factory=list, compare=False, kw_only=True)
     is_tool: bool = field(default=False, kw_only=True)
+    is_effect: bool = field(default=False, kw_only=True)
     only_asks: bool = field(default=False, kw_only=True)
 
     @property

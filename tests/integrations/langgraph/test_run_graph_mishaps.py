@@ -1,5 +1,6 @@
 """`run_graph` after bad values, failing edges and deploys, and with work that LangGraph leaves running."""
 
+import inspect
 import threading
 
 import pytest
@@ -7,12 +8,12 @@ import pytest
 pytest.importorskip("langchain")
 
 from langchain.agents import create_agent
-from langchain.agents.middleware import ToolCallLimitMiddleware, wrap_tool_call
+from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolCallLimitMiddleware, wrap_tool_call
 from langchain.agents.middleware.tool_call_limit import ToolCallLimitExceededError
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
-from langchain_core.tools import tool
+from langchain_core.tools import BaseTool, tool
 from langgraph.errors import GraphRecursionError
 from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
@@ -221,8 +222,49 @@ async def test_the_next_turn_waits_for_the_thread_of_a_cancelled_tool(ann):
     with pytest.raises(TimeoutError):
         await following.result(timeout_s=0.5)
     MAY_BOOK.set()
-    await following.result(timeout_s=60)
+    assert "has finished" in (await following.result(timeout_s=60))[2]
     assert EVENTS == ["begin", "end", "pay"]
+
+
+class Booking(BaseTool):
+    def _run(self):
+        book.func()
+
+
+@pytest.mark.parametrize("booking", [book, Booking(name="book", description="Books.")])
+async def test_a_tool_that_has_timed_out_keeps_its_permit_until_its_thread_ends(ann, booking):
+    graph = create_agent(Script(replies=[calling("book")]), [booking])
+    run = await start(ann, graph, tool_calls={"timeout_s": 0.5, "limit": tallystick.Limit("one", concurrency=1)})
+    try:
+        await until(lambda: "begin" in EVENTS)
+        with pytest.raises(TimeoutError):
+            await run.result(timeout_s=1.5)
+        assert [each.is_held async for each in ann.client.permits()] == [True]
+    finally:
+        MAY_BOOK.set()
+    with pytest.raises(TimeoutError, match="tool/book took longer"):
+        await run.result(timeout_s=60)
+
+
+@pytest.mark.parametrize("kind", ["plain", "subgraph", "per_call"])
+async def test_a_check_reports_a_removed_approval(ann, kind):
+    options = {"interrupt_mode": kind} if kind == "per_call" else {}
+    if not options.keys() <= inspect.signature(HumanInTheLoopMiddleware).parameters.keys():
+        pytest.skip("this version of LangChain has only one mode")
+
+    def graph(*names):
+        middleware = [HumanInTheLoopMiddleware(dict.fromkeys(names, True), **options)] if names else []
+        agent = create_agent(Script(replies=[calling("pay")]), [pay, book], middleware=middleware)
+        return chain(agent=agent).compile() if kind == "subgraph" else agent
+
+    async def passes(*names):
+        DEPLOYED["graph"] = graph(*names)
+        return (await ann.client.check_runs(mishap))[0].is_unchanged
+
+    await suspended(await start(ann, graph("pay")))
+    assert [await passes("pay"), await passes("pay", "book"), await passes()] == [True, True, False]
+    assert kind == "per_call" or not await passes("book")
+    assert not EVENTS
 
 
 async def test_an_error_of_middleware_does_not_repeat_its_tool(ann):

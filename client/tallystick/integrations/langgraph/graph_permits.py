@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
@@ -13,12 +14,14 @@ from langchain_core.tracers.context import register_configure_hook
 
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.runs.limit_block import AROUND
-from tallystick.runs.permits import Permit, Permits, permits_of
+from tallystick.runs.permits import PERMIT_THREAD_S, Permit, Permits, permits_of
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.run import Run
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.step_limit import StepLimit
 
+_LOOK_AGAIN_S: Final = 0.05
 _LIMITING: Final[ContextVar[GraphPermits | None]] = ContextVar("tallystick_graph_permits", default=None)
 register_configure_hook(_LIMITING, inheritable=True)
 
@@ -74,10 +77,26 @@ class GraphPermits(BaseCallbackHandler):
         return (wanted := self._wanted.get(run_id)) is not None and wanted.is_blocking and wanted.permit.is_held
 
     def end(self, run_id: UUID) -> None:
-        """Release the permit of a call, if it has one."""
-        if wanted := self._wanted.pop(run_id, None):
-            del self._of_scope[wanted.scope]
+        """Release the permit of a call, if it has one, once the work that it has given to threads has ended."""
+
+        def try_again(_job: object) -> None:
+            with suppress(RuntimeError):  # The client has been closed.
+                self._run.loop.call_soon_threadsafe(self.end, run_id)
+
+        if (wanted := self._wanted.get(run_id)) and (jobs := wanted.permit.jobs.copy()):
+            jobs.pop().add_done_callback(try_again)
+        elif wanted:
+            del self._wanted[run_id], self._of_scope[wanted.scope]
             self._permits.release(wanted.permit)
+
+    async def wait_for_threads(self) -> None:
+        """Hold back an error while threads have permits. The node frees those when the run fails or is suspended."""
+        until_s = self._run.loop.time() + PERMIT_THREAD_S
+        for permit in [each.permit for each in [*self._wanted.values()] if each.permit.limit.concurrency]:
+            while permit.is_held and self._run.loop.time() < until_s:  # noqa: ASYNC110 - nothing signals a lent permit
+                await asyncio.sleep(_LOOK_AGAIN_S)
+            if permit.is_held:
+                warn_once(f"a thread of a failed tool hangs, so it may no longer count for limit {permit.limit.name!r}")
 
     async def _take(self, *_: Any, run_id: UUID, **_event: Any) -> None:
         if running_loop() is self._run.loop and (wanted := self._wanted.get(run_id)):

@@ -11,7 +11,7 @@ import asyncio
 import re
 import threading
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -20,6 +20,7 @@ from typing import Any, Final, cast
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import ToolMessage
 from langchain_core.outputs import LLMResult
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
@@ -29,9 +30,9 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from pydantic_core import to_jsonable_python
 
 from tallystick._model.digests import digest_of
-from tallystick._util.caller_thread import running_loop
+from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.errors import Invalid, TallystickError
-from tallystick.integrations._loops import LoopOptions, outline
+from tallystick.integrations._loops import LoopOptions, is_cancelled, outline
 from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
 from tallystick.integrations._moved_keys import check_first_key
 from tallystick.integrations.langgraph.effect_inputs import content_digest
@@ -142,7 +143,16 @@ class GraphTasks(BaseCallbackHandler):
 
     run_inline = raise_error = True
 
-    def __init__(self, scope: Scope, turn: str, options: LoopOptions, timed_out: set[tuple[str, int]]) -> None:
+    def __init__(
+        self,
+        scope: Scope,
+        turn: str,
+        options: LoopOptions,
+        timed_out: set[tuple[str, int]],
+        on_finished: Callable[[str, str], Coroutine[Any, Any, None]],
+    ) -> None:
+        self._on_finished = on_finished
+        """Gets the ids of the task and the call, if a tool finishes on its thread after the run's cancel."""
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
         self.interrupted_steps: Final[set[str]] = set()
         self.finished_with_tools: Final[set[str]] = set()
@@ -165,7 +175,7 @@ class GraphTasks(BaseCallbackHandler):
         self._failed_names: dict[tuple[Scope, str], list[str]] = {}
         self._callers: dict[str, Scope] = {}
         self._lock = threading.Lock()
-        self._permits = GraphPermits(scope.run) if options.model.limit or options.tool.limit else None
+        self.permits = GraphPermits(scope.run) if options.model.limit or options.tool.limit else None
         self._limit, self._timed_out, self._starts = asyncio.timeout(None), timed_out, Counter[str]()
         self._failing = _FailingStarts()
         self._late: list[Part] = []
@@ -179,7 +189,7 @@ class GraphTasks(BaseCallbackHandler):
         _RUNNING.set(self)
         _FAILING.set(self._failing if self._timed_out or self._options.model.limit else None)
         try:
-            with CURRENT.narrowed_by(self._scope_of_code), self._permits.running() if self._permits else nullcontext():
+            with CURRENT.narrowed_by(self._scope_of_code), self.permits.running() if self.permits else nullcontext():
                 async with self._limit:
                     yield
         except TimeoutError:
@@ -365,9 +375,13 @@ class GraphTasks(BaseCallbackHandler):
 
     def on_tool_end(self, output: Any, *, run_id: UUID, **_: Any) -> None:
         part = self._open.get(run_id)
-        if part and self._permits and self._permits.has_missed(run_id):
+        if part and self.permits and self.permits.has_missed(run_id):
             raise Invalid(f"{part.label} has blocked the event loop, so it couldn't wait for its limit. Use ainvoke")
         self._end(run_id, None)
+        has_succeeded = isinstance(output, ToolMessage) and output.status == "success"
+        if has_succeeded and not part and running_loop() is None and is_cancelled(self._root.scope):
+            task = self._parts[run_id].ns.rpartition(":")[2]  # The cleanup waits for this thread, and so for the write.
+            run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._on_finished(task, output.tool_call_id))
         if part and part.parent and not part.is_in_step:
             part.parent.results[part] = output
             if (note := self._note("result", part.scope.inside)) and content_digest(output) not in note.value["seen"]:
@@ -397,8 +411,8 @@ class GraphTasks(BaseCallbackHandler):
         part = self._parts.get(getattr(config.get("callbacks"), "parent_run_id", None))
         if part is None and _NS in (metadata := config.get("metadata") or {}):  # The code has replaced the callbacks.
             part = self._parts.get(metadata[_NS]) or self._task(entered, metadata, is_watched=False)
-        if part and self._permits:  # A tool has a context of its own, which the callbacks can't reach.
-            AROUND.set(self._permits.around(part.scope))
+        if part and self.permits:  # A tool has a context of its own, which the callbacks can't reach.
+            AROUND.set(self.permits.around(part.scope))
         return _innermost(part or self._root, entered)
 
     def _caller(self, event: Mapping[str, Any]) -> tuple[Part, Scope]:
@@ -449,8 +463,8 @@ class GraphTasks(BaseCallbackHandler):
             if running_loop() is not self._run.loop:  # LangChain would ignore a coroutine's error here.
                 raise error
             self._failing.errors[run_id] = error
-        elif self._permits and retry.limit:
-            self._permits.begin(run_id, retry.limit, part.scope, partial(self._start_timer, part), part.is_only_call)
+        elif self.permits and retry.limit:
+            self.permits.begin(run_id, retry.limit, part.scope, partial(self._start_timer, part), part.is_only_call)
         return part
 
     def _scope(self, outer: Scope, name: str) -> Scope:
@@ -507,10 +521,10 @@ class GraphTasks(BaseCallbackHandler):
         self._on_loop(begin)
 
     def _end(self, run_id: UUID, error: BaseException | None) -> None:
-        is_cancelled = isinstance(error, asyncio.CancelledError)
+        is_cancel = isinstance(error, asyncio.CancelledError)
         if (part := self._open.pop(run_id, None)) is None:
-            if self._permits and not is_cancelled and self._permits.is_held_by_thread(run_id):
-                self._on_loop(partial(self._permits.end, run_id))
+            if self.permits and not is_cancel and self.permits.is_held_by_thread(run_id):
+                self._on_loop(partial(self.permits.end, run_id))
             return
         for inner in part.inner:  # A cancelled call may not report its end.
             self._end(inner, asyncio.CancelledError())
@@ -532,10 +546,10 @@ class GraphTasks(BaseCallbackHandler):
             suspension.count_call(part.outer, -1)
             if isinstance(error, ParentCommand | None):
                 self.answers.check_end(scope, part.label)
-            may_continue = is_cancelled and part.label != "model"  # A tool's thread reports its own end.
-            if self._permits and not (may_continue and self._permits.is_held_by_thread(run_id)):
-                self._permits.end(run_id)
-            if part in self._late and not is_cancelled and self._limit.when() is None:
+            may_continue = is_cancel and part.label != "model"  # A tool's thread reports its own end.
+            if self.permits and not (may_continue and self.permits.is_held_by_thread(run_id)):
+                self.permits.end(run_id)
+            if part in self._late and not is_cancel and self._limit.when() is None:
                 self._late.remove(part)
             self._stop_timer(part)
             if error is not None and not suspension.over.done():

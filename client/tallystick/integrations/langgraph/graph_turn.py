@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias, TypedDict, cast
@@ -25,6 +25,7 @@ from langgraph.types import CachePolicy, Command, Interrupt, StateSnapshot
 from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
 from tallystick._model.log import MAIN
 from tallystick._model.question_names import YES_AND_NO
 from tallystick._model.thread_names import owner_mark
@@ -34,6 +35,7 @@ from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
 from tallystick.integrations._loops import (
     NO_RESULT,
     ONE_ATTEMPT,
+    UNRELEASED,
     Loop,
     LoopOptions,
     Price,
@@ -45,6 +47,7 @@ from tallystick.integrations._missed_answers import lost_answer_error
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
+from tallystick.integrations.langgraph.graph_approvals import check_approvals
 from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, Shape, change_at, due_nodes, shape_of
 from tallystick.integrations.langgraph.graph_tasks import (
     GraphTasks,
@@ -57,9 +60,9 @@ from tallystick.integrations.langgraph.graph_tasks import (
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
 from tallystick.runs.current import CURRENT
-from tallystick.runs.identity import once_name
+from tallystick.runs.identity import call_digest, call_name, once_name
 from tallystick.runs.log import returning
-from tallystick.runs.notes import BEGUN
+from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.replay import Call
@@ -69,6 +72,7 @@ from tallystick.workflows.execution import Execution, execution_of
 
 _TURN: Final = "tallystick_turn"
 _OWNER: Final = "tallystick_owner"
+_FINISHED: Final = "tallystick_finished"
 _TIMES_ASKED: Final = 3
 _RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
 """The counts for `run_limit` in LangChain's middleware. LangGraph would forget them at each retry or question."""
@@ -168,10 +172,11 @@ class _Turn:
     ) -> None:
         self._scope, self._loop, self._options, self._config, self._context = scope, loop, options, config, context
         self._execution = cast("Execution", scope.run.execution)
-        self._name = digest_of([scope.run.name, scope.inside, loop.id])
+        self._home: list[Any] = [scope.inside, loop.id]
+        """The step and the loop in which the turn began. After `keep`, they are those of the earlier code."""
         self._checked_answers: dict[str, int] = {}
         self._saver = parts_of(saver).for_workflow(self._before_write, check_subgraph, self._checked_answers)
-        counts = {name: _value_of_turn(self._name) for name in _RUN_COUNTS & graph.channels.keys()}
+        counts = {name: _value_of_turn(lambda: self._name) for name in _RUN_COUNTS & graph.channels.keys()}
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
         if graph.cache is None:
             self._graph.cache_policy = CachePolicy(key_func=check_task_call)
@@ -182,16 +187,24 @@ class _Turn:
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
         self._origins: dict[str, tuple[str, int]] = {}
         self._shape = self._stored_shape = shape_of(graph)
-        self._shape_key = digest_of(["shape", self._name])
+
+    @property
+    def _name(self) -> str:
+        return digest_of([self._scope.run.name, *self._home])
+
+    @property
+    def _shape_key(self) -> str:
+        return digest_of(["shape", self._name])
 
     async def run(self, thread_id: str, given: object) -> Any:
         async def begin() -> list[object]:
             newest = await self._saver.aget_tuple({"configurable": {"thread_id": thread_id}})
             owner = await self._owner_of(thread_id, newest.metadata if newest else {})
-            return [thread_id, newest.checkpoint["id"] if newest else "", owner, self._graph.get_name(), self._shape]
+            start = newest.checkpoint["id"] if newest else ""
+            return [thread_id, start, owner, self._graph.get_name(), self._shape, self._home]
 
-        call = partial(self._loop.call, retry=ONE_ATTEMPT, may_suspend=True)
-        self._thread_id, self._start, self._owner, name, shape = await call("graph.begin", 0, begin)
+        begun = await self._loop.call("graph.begin", 0, begin, ONE_ATTEMPT, may_suspend=True, is_effect=True)
+        self._thread_id, self._start, self._owner, name, shape, self._home = begun
         if name != self._graph.get_name():
             raise Invalid(f"this turn began with a graph named {name!r}. Bring that name back and retry the run")
         note = self._scope.run.replay.notes.get(BEGUN, self._shape_key)
@@ -199,11 +212,13 @@ class _Turn:
         if REFUSE_WRITE.get():  # `check_runs` enters no step, so it wouldn't get to this check.
             calling, if_over = self._execution.suspension.calling(self._scope), suppress(Conflict)
             with calling, self._scope.order.looking(), outside_runs(), if_over:
-                await self._has_begun()
+                if await self._has_begun():
+                    config = merge_configs(self._graph.config, self._config, self._at())
+                    await check_approvals(self._graph, self._stored_shape, config, self._context)
         answers: dict[str, list[_Answer]] = {}
         in_steps, times = set[str](), Counter[str]()
         for number in itertools.count():
-            end = await call("graph.run", number, partial(self._advance, given, answers))
+            end = await self._call("graph.run", number, partial(self._advance, given, answers))
             if not (asked := end["interrupts"]):
                 break
             places = {each["key"].rpartition(":")[0]: each["task"] for each in asked}
@@ -216,12 +231,28 @@ class _Turn:
                     "once that step is skipped. Call interrupt outside steps, or use agent.ask"
                 )
             in_steps.update(each["task"] for each in asked if each["is_in_step"])
-            ask = partial(call, "graph.interrupt", only_asks=True)
+            ask = partial(self._call, "graph.interrupt", only_asks=True)
             calls = [ask([number, at], partial(self._ask, each)) for at, each in enumerate(asked)]
             for each, answer in zip(asked, await asyncio.gather(*calls), strict=True):
                 # The answers after a changed question no longer count.
                 answers.setdefault(each["task"], [])[each["count"] :] = [(each, answer)]
         return await self._output(end["checkpoint"])
+
+    async def _call(
+        self, label: str, place: JSON, body: Callable[[], Awaitable[Any]], *, only_asks: bool = False
+    ) -> Any:
+        """Make a later step of the turn. A decision to keep its first step holds for this one too."""
+        scope, notes = self._scope, self._scope.run.replay.notes
+        own, stored = (
+            call_name(scope.run.name, label, call_digest(label, inside, {"loop": loop, "place": place}), 1)
+            for inside, loop in ([scope.inside, self._loop.id], self._home)
+        )
+        kept = notes.get(KEPT, key := digest_of(own))
+        if own == stored and kept:  # That decision has been withdrawn.
+            notes.withdraw([kept])
+        elif own != stored and not (kept and kept.value["stored"] == stored):
+            notes.replace(KEPT, key, {"stored": stored, "outer": [each.id for each in scope.chain[1:]]})
+        return await self._loop.call(label, place, body, ONE_ATTEMPT, may_suspend=True, only_asks=only_asks)
 
     async def _owner_of(self, thread_id: str, metadata: Mapping[str, object]) -> str:
         """If the thread is named after the agent, mark it and return an id that lasts until the agent is deleted."""
@@ -271,13 +302,15 @@ class _Turn:
                 unused = {each[0]["key"]: each for of_task in answers.values() for each in of_task}
             resume: Any = Command(resume={key.partition(":")[0]: unused.pop(key)[1] for key in due}) if due else None
             value = resume if await self._has_begun() else await self._with_tool_results(given)
-            tasks = GraphTasks(scope, self._name, self._options, timed_out)
+            tasks = GraphTasks(scope, self._name, self._options, timed_out, self._note_finished)
             needed = {each["task"]: each for each, answer in reversed(unused.values()) if self._is_needed(each, answer)}
             for task, each in needed.items():
                 tasks.answers.expect_interrupt(task, each["calls_before"])
             try:
                 asked = await self._invoke(value, tasks)
             except Exception as error:
+                if tasks.permits:
+                    await tasks.permits.wait_for_threads()
                 if not isinstance(error, LateModelError):
                     if not await self._pause(pause, error, tasks, failures, self._checkpoints - first):
                         raise
@@ -448,6 +481,13 @@ class _Turn:
                 "Check which of its effects have happened, and send its message again in a new run"
             )
 
+    async def _note_finished(self, task: str, call_id: str) -> None:
+        """Tell the next turn that a tool has finished. Its result stays out, since no middleware has checked it."""
+        with outside_runs():
+            newest = await self._state()
+            if any(each.id == task for each in newest.tasks):  # Under that id, the whole task would count as finished.
+                await self._saver.aput_writes(newest.config, [(_FINISHED, call_id)], digest_of([task, call_id]))
+
     async def _with_tool_results(self, given: Any) -> Any:
         """Add results for the tool calls that an unfinished turn has left open, since models refuse such calls."""
         try:
@@ -458,9 +498,11 @@ class _Turn:
             newest = await self._state(self._start)
         if not (newest.tasks and isinstance(newest.values, dict) and isinstance(given, Mapping | BaseModel)):
             return given
+        found = await self._saver.aget_tuple(newest.config)
+        ended = [id_ for _, channel, id_ in (found and found.pending_writes) or () if channel == _FINISHED]
         for name, messages in (await self._state(self._start)).values.items():  # This lacks the results of its tasks.
             is_added_to = isinstance(messages, list) and not isinstance(self._graph.channels[name], LastValue)
-            if is_added_to and (results := _missing_results(messages, newest.values[name][len(messages) :])):
+            if is_added_to and (results := _missing_results(messages, newest.values[name][len(messages) :], ended)):
                 own = dict(given).get(name, [])
                 given = {**dict(given), name: results + (own if isinstance(own, list) else [own])}
         return given
@@ -484,28 +526,30 @@ class _Turn:
         return {"configurable": {"thread_id": self._thread_id, **checkpoint}}
 
 
-def _value_of_turn(turn: str) -> LastValue[Any]:
+def _value_of_turn(turn: Callable[[], str]) -> LastValue[Any]:
     """Return a channel whose value is stored, but is empty for every other turn."""
 
     class OfTurn(LastValue[Any]):
         def checkpoint(self) -> Any:
-            return {turn: self.get()} if self.is_available() else super().checkpoint()
+            return {turn(): self.get()} if self.is_available() else super().checkpoint()
 
         def from_checkpoint(self, checkpoint: Any) -> OfTurn:
-            is_own = isinstance(checkpoint, dict) and turn in checkpoint
-            return super().from_checkpoint(checkpoint[turn]) if is_own else OfTurn(self.typ, self.key)
+            is_own = isinstance(checkpoint, dict) and turn() in checkpoint
+            return super().from_checkpoint(checkpoint[turn()]) if is_own else OfTurn(self.typ, self.key)
 
     return OfTurn(object)
 
 
-def _missing_results(messages: list[Any], pending: list[Any]) -> list[ToolMessage]:
-    """Return a result for each open call of the last reply: the one that its tool has stored, or else an error."""
+def _missing_results(messages: list[Any], pending: list[Any], ended: list[str]) -> list[ToolMessage]:
+    """Return a result for each open call of the last reply: the one that its tool has stored, or else what is known."""
     answered = [*itertools.takewhile(lambda each: isinstance(each, ToolMessage), reversed(messages))]
     reply = messages[-len(answered) - 1] if len(answered) < len(messages) else None
     calls = Counter(call["id"] for call in reply.tool_calls) if isinstance(reply, AIMessage) else Counter()
     results = [each for each in pending if isinstance(each, ToolMessage) and each.tool_call_id in calls]
     calls.subtract(each.tool_call_id for each in answered + results)
-    return results + [ToolMessage(NO_RESULT, tool_call_id=id_, status="error") for id_ in calls.elements()]
+    finished = calls & Counter(ended)
+    results += [ToolMessage(UNRELEASED, tool_call_id=id_) for id_ in finished.elements()]
+    return results + [ToolMessage(NO_RESULT, tool_call_id=id_, status="error") for id_ in (calls - finished).elements()]
 
 
 def _breakpoint_error() -> Invalid:
