@@ -31,6 +31,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.limit import Limit
 from tallystick.errors import Invalid
+from tallystick.integrations._late_results import call_blocking
 from tallystick.integrations._loop_changes import APPROVAL, ToolCalls, call_checked, check_replaced_steps
 from tallystick.integrations._loop_ends import LoopEnd
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
@@ -168,6 +169,7 @@ class Loop:
         is_tool: bool = False,
         is_effect: bool = False,
         only_asks: bool = False,
+        on_late: Callable[[Any], None] | None = None,
     ) -> Any:
         """Return the result of `body`, as a step. Calls with the same label and place are counted.
 
@@ -176,6 +178,7 @@ class Loop:
             is_tool: `body` calls a tool, which may have effects and may suspend the run.
             is_effect: the call stands for later effects, so a replay is checked here as it is before a tool.
             only_asks: `body` asks a question for the framework, and does nothing else.
+            on_late: the tool is a plain function, and this gets its result if it finishes after the run's cancel.
         """
         outer = _scope()
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
@@ -193,7 +196,8 @@ class Loop:
                 _scope().on_call = lambda _action: None
             elif may_suspend or is_tool:
                 _scope().blocking_agent = partial(_blocking_agent, BorrowedPortal(), outer.run.cancels.new_task())
-            return await (call_checked(_scope(), label, body) if is_tool and outer.run.workflow else body())
+            work = partial(call_checked, _scope(), label, body) if is_tool and outer.run.workflow else body
+            return await (call_blocking(_scope(), work, on_late) if on_late else work())
 
         step = replace(
             _STEP, label=label, name=label, retry=retry, is_tool=is_tool, is_effect=is_effect, only_asks=only_asks

@@ -29,6 +29,7 @@ import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import Message, world
+from tests.integrations.late_results import check_late_result
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute
 
 pytestmark = pytest.mark.slow
@@ -517,3 +518,11 @@ def test_the_model_is_not_told_that_a_finished_call_had_invalid_arguments():
     versions = iter([None, Tool(capped, name="pay")])
     with pytest.raises(tallystick.Invalid, match="has begun a call of the tool 'pay'"):
         execute(lambda _: answer(bot(next(versions))), [True])
+
+
+async def test_a_blocking_tool_that_outlasts_a_cancel_keeps_its_result(endpoints, namespace):
+    async def paying(agent, pay):
+        async with TallystickConversationStore(agent.client).turn(agent.name) as conversation:
+            await bot(pay).run("fail", conversation=conversation)
+
+    await check_late_result(endpoints, namespace, paying, TestScenario().conversation)

@@ -482,7 +482,7 @@ class _Turn:
             )
 
     async def _note_finished(self, task: str, call_id: str) -> None:
-        """Tell the next turn that a tool has finished. Its result stays out, since no middleware has checked it."""
+        """Note for the next turn that a tool has finished. Its result stays out, since no middleware has checked it."""
         with outside_runs():
             newest = await self._state()
             if any(each.id == task for each in newest.tasks):  # Under that id, the whole task would count as finished.

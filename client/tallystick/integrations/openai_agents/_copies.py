@@ -33,6 +33,7 @@ from tallystick.integrations._loops import (
     HOOK_WARNING,
     NO_RESULT,
     REFUSED,
+    UNRELEASED,
     Loop,
     LoopOptions,
     checked_tool,
@@ -47,7 +48,6 @@ T = TypeVar("T")
 
 _ORIGINAL: Final = "tallystick_original"
 _DECLINED: Final = "A person has declined this tool call."
-_UNCHECKED: Final = "This call has finished, but the turn ended before its result was released."
 _LOCAL_TOOLS: Final = (agents.ComputerTool, agents.CustomTool, agents.ApplyPatchTool)
 _CONTENT: Final = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
 _REPLY_FIELDS: Final = ("request_id", "raw_usage", "end_turn", "checkpoint_reason")
@@ -243,9 +243,14 @@ class DurableCopies:
         result = dict(agents.ItemHelpers.tool_call_output_item(call, NO_RESULT))
         # With its id, OpenAI would demand the reasoning that came before the call.
         self.tool_items += [call.model_dump(exclude={"id"}, exclude_none=True), result]
-        stored = await self._in_tool(self.loop.call(f"tool/{tool.name}", place, attempt, retry, is_tool=True))
-        output = _UNCHECKED if tool.tool_output_guardrails else stored.get("output", stored.get("final"))
-        result.update(agents.ItemHelpers.tool_call_output_item(call, output))
+
+        def fill_in(stored: dict[str, Any]) -> None:
+            output = UNRELEASED if tool.tool_output_guardrails else stored.get("output", stored.get("final"))
+            result.update(agents.ItemHelpers.tool_call_output_item(call, output))
+
+        label, on_late = f"tool/{tool.name}", fill_in if _is_blocking(tool) else None
+        stored = await self._in_tool(self.loop.call(label, place, attempt, retry, is_tool=True, on_late=on_late))
+        fill_in(stored)
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
             context.usage.add(skipped := deserialize_usage(stored["usage"]))
@@ -290,6 +295,11 @@ class DurableCopies:
     async def _approve_hosted(self, request: agents.MCPToolApprovalRequest) -> agents.MCPToolApprovalFunctionResult:
         call = request.data
         return {"approve": await self.loop.approve(self._places[call.id], call.name, _parsed(call.arguments))}
+
+
+def _is_blocking(tool: FunctionTool) -> bool:
+    function = getattr(tool, "__wrapped__", None)
+    return inspect.isroutine(function) and not inspect.iscoroutinefunction(function)
 
 
 async def _judge(tool: FunctionTool, data: agents.ToolOutputGuardrailData) -> list[JSON]:

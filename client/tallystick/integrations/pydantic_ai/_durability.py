@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
-from dataclasses import dataclass
-from functools import cache
+from dataclasses import dataclass, field
+from functools import cache, partial
 from itertools import takewhile
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import WeakSet
 
 from pydantic import TypeAdapter
@@ -21,12 +21,15 @@ from pydantic_ai.capabilities import Hooks, UseThreadExecutor
 from pydantic_ai.exceptions import FallbackExceptionGroup, ModelRetry, UnexpectedModelBehavior
 from pydantic_ai.messages import (
     AgentStreamEvent,
+    ModelRequest,
     ModelResponse,
     PartDeltaEvent,
     PartStartEvent,
     RetryFeedbackPart,
     TextPart,
     TextPartDelta,
+    ToolReturn,
+    ToolReturnPart,
 )
 from pydantic_ai.models import Model
 from pydantic_ai.models.fallback import FallbackModel
@@ -38,6 +41,7 @@ from pydantic_ai.usage import RunUsage
 from tallystick._model.json import JSON
 from tallystick._util.shield import shield
 from tallystick.integrations import _loops
+from tallystick.integrations._late_results import as_job
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._turns import MESSAGES_TO_SAVE
@@ -45,7 +49,7 @@ from tallystick.runs.current import CURRENT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final
 from tallystick.workflows.current_run import current_run
-from tallystick.workflows.execution import execution_of
+from tallystick.workflows.execution import Execution, execution_of
 from tallystick.workflows.values import Suspended
 
 _KEY: Final = "tallystick_key"
@@ -63,6 +67,7 @@ class _AgentRun:
     has_wrapped_node: bool = False
     is_run_stream: bool = False
     has_tool_calls: bool = False
+    late_results: list[ToolReturnPart] = field(default_factory=list)
 
 
 _RUNNING: Final[ContextVar[_AgentRun | None]] = ContextVar("tallystick_pydantic_ai_loop", default=None)
@@ -167,7 +172,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             return await super().wrap_run(ctx, handler=handler)
         around, key = _RUNNING.get(), (ctx.metadata or {}).get(_KEY)
         with open_loop(self.name, key, f'metadata={{"{_KEY}": ...}}', task=_CALLER.get(), prompt=ctx.prompt) as loop:
-            _RUNNING.set(_AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
+            _RUNNING.set(running := _AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
             counted = RunUsage(requests=ctx.usage.requests)
             try:
                 with _loops.tallying(ctx.usage, counted.incr):
@@ -175,6 +180,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             except asyncio.CancelledError:
                 if all(each.run_id != ctx.run_id for each in MESSAGES_TO_SAVE.get()()):
                     loop.warn_if_cancelled_after_tools("Run the agent in `async with store.turn(...)`")
+                else:
+                    await _add_late_results(running)
                 raise
             except UnexpectedModelBehavior as error:
                 await loop.withdraw_text(only_last=True)
@@ -321,7 +328,8 @@ class _Step:
                     warn_once(_loops.HOOK_WARNING.format(params.name))
             return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
 
-        stored = await loop.call(label, place, attempt, retry, is_tool=is_tool)
+        on_late = partial(_keep_late_result, ctx, codec) if is_tool and _is_blocking(params) else None
+        stored = await loop.call(label, place, attempt, retry, is_tool=is_tool, on_late=on_late)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
         if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
             ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
@@ -350,12 +358,24 @@ def _is_blocking(params: object) -> bool:
 
 async def _on_thread(work: Awaitable[Any]) -> Any:
     """Let a run's cleanup wait for a plain function. After a cancel, AnyIO wouldn't say when its thread has ended."""
-    if (scope := CURRENT.variable.get()) is None or (execution := execution_of(scope)) is None:
+    if (scope := CURRENT.variable.get()) is None or execution_of(scope) is None:
         return await work
-    task, job = asyncio.ensure_future(work), Future[object]()
-    task.add_done_callback(lambda _: job.set_result(task.cancelled() or task.exception()))
-    execution.cancellation.add_job(scope.inside, job)
-    return await shield(task)
+    return await shield(as_job(scope, work))
+
+
+def _keep_late_result(ctx: RunContext[Any], codec: Any, stored: dict[str, Any]) -> None:
+    if (running := _RUNNING.get()) and stored["kind"].startswith(("tool_return", "tool_content")):
+        result = _loops.UNRELEASED if _has_tool_hooks(ctx) else codec.load(stored).result
+        content = result.return_value if isinstance(result, ToolReturn) else result
+        running.late_results.append(ToolReturnPart(ctx.tool_name or "", content, ctx.tool_call_id or ""))
+
+
+async def _add_late_results(running: _AgentRun) -> None:
+    """Complete a cancelled turn before it is saved. That write would wait for the same threads."""
+    if (scope := running.loop.scope) and _loops.is_cancelled(scope) and not scope.inside:
+        await cast("Execution", scope.run.execution).cancellation.wait_for_threads(is_cleanup=True)
+        if isinstance(last := MESSAGES_TO_SAVE.get()()[-1], ModelRequest):
+            last.parts = [*running.late_results, *last.parts]
 
 
 def _loop_of(name: str, ctx: RunContext[Any]) -> Loop:
