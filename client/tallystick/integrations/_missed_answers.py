@@ -66,8 +66,6 @@ class MissedAnswers:
         scope, label, name = action.scope, action.label, action.name
         if label == ASK:
             self._note_question(owner, caller, action)
-            if action.own_id:
-                self._check_own_id(owner, caller, action.own_id)
         is_effect = action.uses_key or name.startswith(ONCE) or label.startswith("tool/")
         is_new = name == scope.inside or not self._run.replay.stored.get(name)
         skips_question = self._goes_past(owner.id, scope.id, action) and is_effect and is_new
@@ -88,18 +86,6 @@ class MissedAnswers:
         (names := self._calls[place].setdefault(action.label, set())).add(action.name)
         due = self._due[owner].copy().values()
         return any(len(names) > before[place].get(action.label, 0) for before in due if place in before)
-
-    def _check_own_id(self, owner: Scope, caller: str, own_id: str) -> None:
-        """Warn if two calls share a question. That takes a note, since a replay skips the call that has finished."""
-        key = digest_of([ASK, "id", own_id])
-        first = self._notes.get(BEGUN, key) or self._notes.add(BEGUN, key, {"first_owner": owner.id})
-        if first.value["first_owner"] != owner.id:
-            warning = (
-                f"{caller} asks with an id that another call has used, so one answer may approve both calls. "
-                "Leave out the id to let each call get its own answer"
-            )
-            warn_once(warning)
-            self._notes.add_warning(key, warning)
 
     def _note_question(self, owner: Scope, caller: str, action: Action) -> None:
         due, notes, steps = self._due[owner.id], self._notes, action.scope.chain[len(owner.chain) :]

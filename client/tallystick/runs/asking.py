@@ -18,6 +18,7 @@ from tallystick.runs.notes import ASKED, WAIT
 from tallystick.runs.questions import Question, Questions
 from tallystick.runs.replay import Call, Replay
 from tallystick.runs.scope import Caller
+from tallystick.runs.tool_questions import unshared_id
 
 WaitForAnswer: TypeAlias = Callable[[Call, Question, float | None], Awaitable[JSON]]
 """Returns the answer to the question of a call, or raises `TimeoutError` after the given seconds."""
@@ -64,6 +65,7 @@ class Asking:
     async def ask(self, caller: Caller, value: JSON, schema: JSON, timeout_s: float | None, own_id: str | None) -> JSON:
         """Equal questions are counted, as calls are. After a timeout, the next equal one waits for the same answer."""
         self.has_own_ids |= own_id is not None
+        own_id = own_id and unshared_id(caller.scope, own_id)
 
         async def make(call: Call) -> JSON:
             question = self._question(call.name, value, schema)
