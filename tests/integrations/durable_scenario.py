@@ -27,6 +27,7 @@ SCRIPTS = {
     "buy": [[("pay", 9), ("pay", 9)], [("refund", 5)]],
     "wait": [[("pay", 1), ("pay", 0)]],
     "twice": [[("pay", 3)], [("pay", 4)]],
+    "both": [[("pay", 3), ("pay", 4)]],
     "fail": [[("pay", 2)]],
 }
 """The tool calls of the model's replies, before it answers with text. A payment of 0 never ends."""
@@ -62,6 +63,7 @@ class World:
     prompt: str = "Be brief."
     is_down: bool = True
     question_id: str = ""
+    deadline: asyncio.Timeout | None = None
     bank: dict[str, int] = field(default_factory=dict)
     begun: Counter[object] = field(default_factory=Counter)
     finished: dict[object, float] = field(default_factory=dict)
@@ -96,8 +98,8 @@ async def model(messages):
 
 async def pay(amount: int) -> str:
     """Pay an amount."""
-    if world.question_id:
-        await tallystick.current_run().agent.ask("Pay?", id=world.question_id)
+    if world.question_id and not await tallystick.current_run().agent.ask("Pay?", id=world.question_id):
+        return "declined"
     key = tallystick.current_run().effect_key
     assert key
     world.begun[key] += 1
@@ -184,7 +186,7 @@ class DurableScenario:
     @pytest.mark.slow
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize(("text", "is_race"), [("wait", True), ("buy", True), ("wait", False)])
-    def test_a_turn_that_is_cut_short_is_saved_once_or_warns(self, text, is_race):
+    def test_a_turn_that_is_cut_short_is_saved_once(self, text, is_race):
         turn = self.turn.function
 
         @tallystick.workflow(strict=True)
@@ -202,29 +204,115 @@ class DurableScenario:
                 await run.result()
                 assert await self._say(client, "hello") == "done: hello"
             texts = [each.text for each in await self.conversation(client, "ann")]
-            warnings = (await run.info()).warnings
-            if is_race or text in texts:
-                booked = [each for each in texts if each.startswith("booked")]
-                assert (texts.count(text), booked) == (1, ["booked 9"] * 2 if text == "buy" else ["booked 1"])
-                assert not warnings
-            else:
-                assert ["lacks that turn" in each for each in warnings] == [True]
+            booked = [each for each in texts if each.startswith("booked")]
+            assert (texts.count(text), booked) == (1, ["booked 9"] * 2 if text == "buy" else ["booked 1"])
+            assert not (await run.info()).warnings
             assert len(world.bank) == 2
 
         simulate(scenario)
 
     @pytest.mark.slow
     @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize(("text", "warnings"), [("twice", 1), ("fail", 0)])
-    def test_tool_calls_warn_if_they_share_the_id_of_a_question(self, text, warnings):
+    @pytest.mark.parametrize("later", [[], ["hello"]])
+    def test_a_retry_adds_the_rest_of_a_turn_that_has_timed_out(self, later):
+        turn = self.turn.function
+
+        @tallystick.workflow(strict=True)
+        async def hurried(agent):
+            async with asyncio.timeout(4.5 if world.is_down else None):  # The second payment is in progress.
+                await turn(agent, "twice")
+            await agent.sleep(60)
+
         async def scenario(cluster, client):
-            world.question_id, world.is_down = "confirm", False
-            async with client.worker(self.turn):
-                run = await client.agent("ann").start(self.turn, text)
-                await has_status(run, "waiting")
-                await client.answer("confirm", value=True, agent="ann")
+            async with client.worker(self.turn, hurried):
+                await has_status(run := await client.agent("ann").start(hurried), "failed")
+                assert Message("tool", "booked 3") in await self.conversation(client, "ann")
+                world.is_down = False
+                for text in later:
+                    await self._say(client, text)
+                await run.retry()
+                (error,) = await asyncio.gather(run.result(), return_exceptions=True)
+                assert error is None or (later and isinstance(error, tallystick.Conflict))
+                assert await self._say(client, "bye") == "done: bye"
+            texts = Counter(each.text for each in await self.conversation(client, "ann"))
+            assert (texts["twice"], texts["booked 3"], texts["done: twice"]) == (1, 1, int(error is None))
+            assert list(world.bank.values()) == [3, 4]
+
+        simulate(scenario)
+
+    @pytest.mark.long
+    def test_a_caught_timeout_leaves_its_turn_in_the_conversation_once_after_a_kill_and_a_retry(self):
+        turn = self.turn.function
+
+        @tallystick.workflow(strict=True)
+        async def two_turns(agent):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(4.5):
+                    await turn(agent, "twice")
+            await turn(agent, "fail")
+
+        async def scenario(cluster, client, writes):
+            run = await client.agent("ann").start(two_turns)
+            ended = asyncio.gather(run.result(), return_exceptions=True)
+            async with _mortal_worker(cluster, two_turns, writes) as death:
+                await asyncio.wait([death, ended], return_when=asyncio.FIRST_COMPLETED)
+            async with client.worker(two_turns):
+                await ended
+                world.is_down = False
+                await run.retry()
                 await run.result()
-            assert ["approve both" in each for each in (await run.info()).warnings] == [True] * warnings
+            texts = [each.text for each in await self.conversation(client, "ann")]
+            expected = ["twice", "booked 3", "fail", "booked 2", "done: fail"]
+            assert [each for each in texts if each in expected] == expected, writes
+            assert (texts[-1], list(world.bank.values())) == ("done: fail", [3, 4, 2]), writes
+            return death.done()
+
+        assert next(writes for writes in itertools.count(1, _PARTS) if not simulate(scenario, writes)) > 1
+
+    @pytest.mark.long
+    def test_a_timeout_while_a_turn_is_saved_leaves_it_in_the_conversation_once(self):
+        turn = self.turn.function
+
+        @tallystick.workflow(strict=True)
+        async def just_late(agent):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(20) as world.deadline:
+                    await turn(agent, "fail")
+            await turn(agent, "hello")
+            await agent.sleep(10)
+            await turn(agent, "bye")
+
+        async def scenario(cluster, client, delay_ms):
+            world.is_down = False
+            async with client.worker(just_late):
+                run = await client.agent("ann").start(just_late)
+                while ("fail", 1) not in world.finished:
+                    await cluster.sleep(0.002)
+                (deadline := world.deadline).reschedule(_now_s() + delay_ms / 1000)
+                await run.result()
+            texts, expected = await self.conversation(client, "ann"), ["fail", "booked 2", "hello", "bye"]
+            assert [each.text for each in texts if each.text in expected] == expected, delay_ms
+            return deadline.expired()
+
+        assert next(delay_ms for delay_ms in itertools.count(0, 4) if not simulate(scenario, delay_ms))
+
+    @pytest.mark.slow
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("text", "own_id"), [("twice", "confirm"), ("both", "confirm"), ("twice", "c" * 150)])
+    def test_tool_calls_that_ask_with_one_id_each_get_their_own_answer(self, text, own_id):
+        async def scenario(cluster, client):
+            world.question_id = own_id
+            async with client.worker(self.turn):
+                await has_status(run := await client.agent("ann").start(self.turn, text), "waiting")
+                await client.answer(own_id, value=True, agent="ann")
+                await cluster.sleep(30)
+                assert len(world.bank) == 1
+                (second,) = [each async for each in client.questions()]
+                assert second.id.startswith(own_id[:100])
+                await client.answer(second.id, value=False)
+                await run.result()
+            assert len(world.bank) == 1
+            assert not (await run.info()).warnings
 
         simulate(scenario)
 

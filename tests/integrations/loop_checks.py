@@ -426,6 +426,26 @@ class LoopChecks:
             execute(body)
         assert list(world.bank.values()) == [9, 9, -5]
 
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("changed", [["b"], ["b", "a"], ["new", "a", "b"]])
+    def test_the_check_reports_a_loop_that_has_moved(self, changed):
+        texts = ["a", "b"]
+
+        async def body(agent):
+            for text in texts:
+                await self.say(text)
+            await agent.receive()
+
+        async def scenario(_cluster, client):
+            async with client.worker(replayed):
+                await has_status(await client.agent("ann").start(replayed), "waiting")
+            assert (await client.check_runs(replayed))[0].is_unchanged
+            texts[:] = changed
+            assert "fails with Invalid" in (await client.check_runs(replayed))[0].problem
+
+        PROGRAM["body"] = body
+        simulate(scenario)
+
     def test_an_inserted_loop_with_an_equal_prompt_and_other_instructions_is_refused(self):
         versions = iter([["Sell."], ["Check.", "Sell."]])
 

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.contestants import contestants_in
@@ -18,20 +19,24 @@ from tallystick.workflows.execution import execution_of
 _LATE_CANCEL_S: Final = 60.0
 """A cancel may come this much later in a replay. After that the call is made, since the code may have changed."""
 
+_cut_calls: Final[WeakKeyDictionary[Scope, list[Note]]] = WeakKeyDictionary()
+"""The notes of the calls that the code has cancelled since its last loop began."""
+
 
 def check_cut_turn(scope: Scope | None) -> bool:
     """Return whether to save a turn that got a `CancelledError` after a tool call, and warn if it may get lost.
 
-    The run's cancel and a lost race are final. After any other cancel, a retry continues the turn and saves all of it.
+    A turn that times out inside a step isn't saved, since the next attempt would find it in its own history.
     """
     if scope is None or (execution := execution_of(scope)) is None or execution.suspension.over.done():
         return False
+    is_in_workflow = not (scope.inside or scope.run.has_ended or scope.failures.has_ended)
     has_lost = any(each.is_stopped for around in scope.chain for each in contestants_in(around))
-    if has_lost or execution.cancellation.is_delivered:
+    if is_in_workflow or has_lost or execution.cancellation.is_delivered:
         return True
     warning = (
-        "a turn was stopped after a tool call, for example by asyncio.timeout. Unless it is retried, its conversation "
-        "lacks that turn, so the model may repeat the call. Use agent.first(turn=..., late=agent.sleep(...)) instead"
+        "a turn was stopped after a tool call, inside a step or by the end of its run. Unless it is retried, its "
+        "conversation lacks that turn, so the model may repeat the call. Await the turn in the workflow itself"
     )
     warn_once(warning)
     scope.run.replay.notes.add_warning(digest_of(["cut turn", scope.id]), warning)
@@ -45,6 +50,9 @@ class LoopEnd:
         self._scope, self._began_s = scope, scope.run.loop.time()
         self._notes, self._execution = scope.run.replay.notes, execution_of(scope)
         self._unfinished: dict[str, str] = {}
+        for note in _cut_calls.pop(scope, ()):  # This loop may build on those cuts, so they now hold in a retry too.
+            if note.value["retries"] is not None:
+                self._notes.replace(BEGUN, note.key, {**note.value, "retries": None})
 
     @asynccontextmanager
     async def calling(self, label: str, digest: str) -> AsyncIterator[str]:
@@ -87,7 +95,7 @@ class LoopEnd:
         scope, execution, retries = self._scope, self._execution, None
         if not self._unfinished or (execution and execution.suspension.over.done()):
             return
-        if not isinstance(error, Exception | None):  # Its caller gets another error, so any retry forgets these calls.
+        if not isinstance(error, Exception | None):  # Its caller gets another error, so a retry forgets these calls.
             if scope.run.replay.has_races and any(each.is_stopped for each in contestants_in(scope)):
                 return
             scope.cancelled = next(iter(self._unfinished.values()))
@@ -96,6 +104,7 @@ class LoopEnd:
             retries = execution.retries
         after_s = scope.run.loop.time() - self._began_s
         notes = [self._add("cancelled", name, after_s=after_s, retries=retries) for name in self._unfinished]
+        _cut_calls.setdefault(scope, []).extend(notes)
         self._forget_with(error, notes)
 
     def _forget_with(self, error: BaseException | None, notes: list[Note]) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import inspect
+import itertools
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from agents import RunContextWrapper, Session, TResponseInputItem
@@ -30,7 +31,8 @@ class TurnSession:
         self._session, self._loop = session, loop
         self._items: list[TResponseInputItem] = []
         self._earlier: dict[int | None, list[TResponseInputItem]] = {}
-        self._to_store: tuple[list[TResponseInputItem], int] | None = None
+        self._has_ended = False
+        self._writes: dict[str | None, tuple[list[TResponseInputItem], int]] = {}
         self._options: dict[str, Any] = {}
         if "wrapper" in inspect.signature(session.get_items).parameters:
             self._options["wrapper"] = context if isinstance(context, RunContextWrapper) else RunContextWrapper(context)
@@ -55,19 +57,30 @@ class TurnSession:
     async def clear_session(self) -> None:
         self._items.clear()
 
-    async def store(self, tool_items: Iterable[Any] = ()) -> None:
-        """Add the turn's items to the session once, with those of `tool_items` that a cancel has kept from the SDK."""
+    async def store(self, tool_items: Sequence[Any] = ()) -> None:
+        """Add the turn's items to the session once. After a cancel, pass the `tool_items`, which the SDK may lack.
+
+        A turn that is cut off is added as far as it has got. If a later execution gets further, it adds the rest.
+        """
+        self._has_ended |= not tool_items or self._loop.has_begun("session/add", None)
+        items = self._items + _without(tool_items, self._items)
+        for number in itertools.count(1):
+            part = f"part {number}"
+            if part not in self._writes:  # Otherwise a cancel has interrupted this method.
+                if not self._loop.has_begun("session/read", part) and (self._has_ended or not items):
+                    break
+                await self._add(part, await self._first(part, items))
+            items = _without(items, self._writes[part][0])
+        if self._has_ended:
+            await self._add(None, items)
+
+    async def _add(self, part: str | None, items: list[TResponseInputItem]) -> None:
         session, scope = self._session, self._loop.scope
-        if self._to_store is None:  # Otherwise a cancel has interrupted this write, which must stay the same.
-            items, known = [*self._items], Counter((each.get("type"), each.get("call_id")) for each in self._items)
-            for each in tool_items:
-                known[each["type"], each["call_id"]] -= 1
-                if known[each["type"], each["call_id"]] < 0:
-                    items.append(each)
-            takes_key = isinstance(session, TallystickSession)
-            self._to_store = items, 0 if takes_key else await self._first("end", len(await self._read(_ALL)))
-        items, start = self._to_store
-        key = digest_of([scope.run.effect_seed, scope.id, self._loop.id]) if scope and scope.run.workflow else ""
+        if part not in self._writes:  # Otherwise a cancel has interrupted this write, which must stay the same.
+            takes_key, end = isinstance(session, TallystickSession), f"end before {part}" if part else "end"
+            self._writes[part] = items, 0 if takes_key else await self._first(end, len(await self._read(_ALL)))
+        items, start = self._writes[part]
+        key = digest_of([scope.run.effect_seed, scope.id, self._loop.id, part]) if scope and scope.run.workflow else ""
 
         async def add() -> None:
             if isinstance(session, TallystickSession) and (run := current_run()):
@@ -77,7 +90,7 @@ class TurnSession:
             if not any(stored[at : at + len(items)] == items for at in range(start, len(stored))):
                 await session.add_items(items, **self._options)
 
-        await self._loop.call("session/add", None, add, RetryPolicy())
+        await self._loop.call("session/add", part, add, RetryPolicy())
         if items and not isinstance(session, TallystickSession) and not await self._read(1):
             warn_once("a session has lost its turn. A replay repeats clear_session and pop_item, so put them in steps")
 
@@ -92,3 +105,21 @@ class TurnSession:
             return value
 
         return await self._loop.call("session/read", place, keep, RetryPolicy())
+
+
+def _without(items: Iterable[Any], known: Iterable[Any]) -> list[Any]:
+    """Return the items beyond the known ones. Texts aren't compared, since a prompt or a result may have changed."""
+
+    def kind(item: Any) -> object:
+        return item.get("role") or item.get("type"), item.get("call_id")
+
+    left, rest, reasoning = Counter(map(kind, known)), list[Any](), list[Any]()
+    for each in items:
+        if each.get("type") == "reasoning":  # OpenAI refuses it without the item that follows it.
+            reasoning.append(each)
+            continue
+        left[kind(each)] -= 1
+        if left[kind(each)] < 0:
+            rest += [*reasoning, each]
+        reasoning.clear()
+    return rest

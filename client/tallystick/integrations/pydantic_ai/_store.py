@@ -38,6 +38,7 @@ from tallystick.integrations._attempts import read_and_write
 from tallystick.integrations._connection import Connected, Connection, Store
 from tallystick.integrations._loops import SCOPES_WITH_LOOPS
 from tallystick.integrations._values import pack, unpack, unpack_all
+from tallystick.integrations.pydantic_ai._cut_turns import last_cut, save_rest, was_cut
 from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
@@ -98,13 +99,18 @@ class TallystickConversationStore(Connected, ConversationStore):
         Raises:
             ConversationConflict: the conversation was saved or deleted since it was loaded.
         """
+        if (caller := CURRENT.get()) and caller in SCOPES_WITH_LOOPS:
+            turn = conversation.conversation if isinstance(conversation, AgentRunResult) else conversation
+            if was_cut(caller, turn):
+                messages = turn.messages[turn.new_message_index :]
+                return await save_rest(caller, self, turn, messages, options.get("scope"))
         with _recording():
             return await super().save(conversation, **options)
 
     def turn(self, conversation_id: str, *, scope: str | None = None) -> AbstractAsyncContextManager[Conversation]:
         """Load or begin a conversation for one run of an agent. This needs Pydantic AI 2.82.
 
-        If the workflow is cancelled after the model has called a tool, the turn is saved as far as it got, in `scope`.
+        If a workflow's turn is cancelled or times out after a tool call, it is saved as far as it got, in `scope`.
 
         Example:
             async with store.turn("ann") as conversation:
@@ -123,7 +129,7 @@ class TallystickConversationStore(Connected, ConversationStore):
         async def read(_key: str) -> JSON:
             return _dump(record) if (record := await self.read_record(conversation_id)) else None
 
-        if (text := await scope.run.record(scope, _READ, self._name(conversation_id), read)) is None:
+        if (text := await scope.run.record(scope, _READ, self._identity(scope, conversation_id), read)) is None:
             return None
         self._remember(record := _load(text))
         return record
@@ -191,7 +197,8 @@ class TallystickConversationStore(Connected, ConversationStore):
                 await self.write_record(record, new_entries=new_entries, expected_revision=expected_revision)
             return key
 
-        _derive_ids(str(await scope.run.record(scope, _SAVE, name, write)), record, new_entries)
+        identity = self._identity(scope, record.conversation_id)
+        _derive_ids(str(await scope.run.record(scope, _SAVE, identity, write)), record, new_entries)
 
     async def write_details(
         self,
@@ -243,6 +250,11 @@ class TallystickConversationStore(Connected, ConversationStore):
 
     def _name(self, conversation_id: str) -> str:
         return self._conversations + quote(conversation_id, max_chars=NAME_CHARS - len(self._conversations))
+
+    def _identity(self, scope: Scope, conversation_id: str) -> JSON:
+        """The count starts again after a turn that was cut off, since one execution may get further than another."""
+        name, cut = self._name(conversation_id), last_cut(scope, conversation_id)
+        return [name, cut] if cut else name
 
     def _scope_prefix(self, scope: str | None) -> str:
         max_chars = NAME_CHARS - len(self._records) - 1 - _RANDOM_CHARS

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from dataclasses import replace
 from typing import Final
 
 from pydantic_ai import Conversation, capture_run_conversation
@@ -13,6 +14,7 @@ from pydantic_ai.conversation_store import ConversationStore
 from pydantic_ai.messages import ModelMessage, repair_messages
 
 from tallystick.integrations._loop_ends import check_cut_turn
+from tallystick.integrations.pydantic_ai._cut_turns import save_rest
 from tallystick.runs.current import CURRENT
 
 MESSAGES_TO_SAVE: Final[ContextVar[Callable[[], list[ModelMessage]]]] = ContextVar("tallystick_turn", default=list)
@@ -23,9 +25,6 @@ MESSAGES_TO_SAVE: Final[ContextVar[Callable[[], list[ModelMessage]]]] = ContextV
 async def open_turn(store: ConversationStore, conversation_id: str, scope: str | None) -> AsyncIterator[Conversation]:
     """See `TallystickConversationStore.turn`."""
 
-    async def load() -> Conversation:
-        return await store.load(conversation_id, scope=scope) or Conversation(conversation_id=conversation_id)
-
     def new_messages() -> list[ModelMessage]:
         made = captured.conversation
         return made.messages[made.new_message_index :] if made and made.conversation_id == conversation_id else []
@@ -34,15 +33,12 @@ async def open_turn(store: ConversationStore, conversation_id: str, scope: str |
         around = MESSAGES_TO_SAVE.get()
         MESSAGES_TO_SAVE.set(new_messages)
         try:
-            yield await load()
+            yield await store.load(conversation_id, scope=scope) or Conversation(conversation_id=conversation_id)
         except asyncio.CancelledError:
-            calls = [each for each in new_messages() if each.kind == "response" and each.tool_calls]
-            if calls and captured.conversation and check_cut_turn(CURRENT.get()):
-                newest = await load()  # The cancel may have come during or after the block's own save.
-                if all(each.run_id != calls[-1].run_id for each in newest.messages):
-                    newest.messages += repair_messages(new_messages())
-                    newest.usage, newest.deferred_tool_requests = captured.conversation.usage, None
-                    await store.save(newest, scope=scope)
+            has_calls = any(each.kind == "response" and each.tool_calls for each in new_messages())
+            if has_calls and captured.conversation and (caller := CURRENT.get()) and check_cut_turn(caller):
+                turn = replace(captured.conversation, deferred_tool_requests=None)
+                await save_rest(caller, store, turn, repair_messages(new_messages()), scope)
             raise
         finally:
             MESSAGES_TO_SAVE.set(around)

@@ -1,0 +1,79 @@
+"""Save a turn in parts: as far as it has got when it is cut off, and the rest if a later execution gets further."""
+
+from __future__ import annotations
+
+from itertools import dropwhile
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from pydantic_ai import Conversation
+from pydantic_ai.conversation_store import ConversationEntry, ConversationStore
+from pydantic_ai.messages import ModelMessage
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick.runs.notes import BEGUN
+from tallystick.runs.scope import Scope, outside_runs
+
+_last_cuts: Final[WeakKeyDictionary[Scope, dict[str, str]]] = WeakKeyDictionary()
+
+
+def last_cut(caller: Scope, conversation_id: str) -> str:
+    """Return the key of the last turn that the code has saved in parts, or ""."""
+    return _last_cuts.get(caller, {}).get(conversation_id, "")
+
+
+def was_cut(caller: Scope, turn: Conversation) -> bool:
+    """Return whether this run has begun to save a part of a turn's new messages."""
+    note = caller.run.replay.notes.get(BEGUN, digest_of(["cut turns", turn.conversation_id]))
+    if note is None or (turn.revision and turn.new_message_index is None):  # Without a revision, all are new.
+        return False
+    return any(each in note.value["turns"] for each in _replies(turn.messages[turn.new_message_index :]))
+
+
+async def save_rest(
+    caller: Scope, store: ConversationStore, turn: Conversation, messages: list[ModelMessage], scope: str | None
+) -> list[ConversationEntry]:
+    """Append those of a turn's messages that its conversation lacks."""
+    name, notes = turn.conversation_id, caller.run.replay.notes
+    replies, entries = _replies(messages), list[ConversationEntry]()
+
+    async def append(_key: str) -> JSON:
+        with outside_runs():
+            newest = await store.load(name, scope=scope) or Conversation(conversation_id=name)
+            if rest := _unsaved(messages, newest.messages):
+                newest.messages += rest
+                newest.usage = max(turn.usage, newest.usage, key=lambda each: each.requests)
+                newest.deferred_tool_requests = turn.deferred_tool_requests
+                entries.extend(await store.save(newest, scope=scope))
+        return None
+
+    first = _last_cuts.setdefault(caller, {})[name] = next(iter(replies))
+    note = notes.get(BEGUN, note_key := digest_of(["cut turns", name]))
+    if first not in (turns := note.value["turns"] if note else []):
+        notes.replace(BEGUN, note_key, {"turns": [*turns, first]})
+    await caller.run.record(caller, "conversation/part", [name, first, len(replies)], append)
+    return entries
+
+
+def _unsaved(messages: list[ModelMessage], saved: list[ModelMessage]) -> list[ModelMessage]:
+    """Return what follows the last saved reply and the saved results of its tool calls."""
+    known = _replies(saved)
+    at, saved_at = max(((at, known[key]) for key, at in _replies(messages).items() if key in known), default=(-1, 0))
+    rest = messages[at + 1 :]
+    if at >= 0 and any(map(_has_results, saved[saved_at + 1 : saved_at + 2])):
+        return list(dropwhile(_has_results, rest))
+    return rest
+
+
+def _has_results(message: ModelMessage) -> bool:
+    return message.kind == "request" and any(hasattr(part, "tool_call_id") for part in message.parts)
+
+
+def _replies(messages: list[ModelMessage]) -> dict[str, int]:
+    """Return the positions of the model's replies, by keys that are the same in each execution."""
+    return {
+        digest_of([each.timestamp.isoformat(), *(call.tool_call_id for call in each.tool_calls)]): at
+        for at, each in enumerate(messages)
+        if each.kind == "response"
+    }
