@@ -94,6 +94,8 @@ class PolicyAuth(Auth):
                 _require("answer this question", question is None or await self.shows(request, question))
                 body = await request.json()  # Applications use the cause to record who has decided.
                 _require("set cause", not (isinstance(body, dict) and body.get("cause")))
+                if question and isinstance(body, dict):
+                    _require("edit a tool call or write its result", not _changes_call(question, body.get("value")))
             case _:
                 _require(f"{need.action} to an agent", need.action == "send" and policy.send)
 
@@ -164,6 +166,16 @@ class PolicyAuth(Auth):
                 metadata={"limit": str(limit)},
                 advice="Wait until one of them has ended, or cancel one.",
             )
+
+
+def _changes_call(question: Question, answer: object) -> bool:
+    """Return whether an answer to LangChain's approval would replace the call that the policy has judged."""
+    if not isinstance(answer, dict) or (isinstance(question.value, dict) and not question.tools):
+        return False  # A question that is a text may be an approval that can't be shown.
+    decisions = [answer, *(listed if isinstance(listed := answer.get("decisions"), list) else ())]
+    return any(
+        each.get("edited_action") or each.get("type") == "respond" for each in decisions if isinstance(each, dict)
+    )
 
 
 def _require(what: str, is_allowed: object) -> None:

@@ -90,6 +90,23 @@ class Question:
         """The agent and the id, which name the question in its namespace."""
         return self.agent, self.id
 
+    @property
+    def tools(self) -> frozenset[str]:
+        """The names of the tools whose calls a framework wants to have approved. LangChain may ask for several at once.
+
+        It is empty for other questions, and for those that are encrypted or too large to show. So name the tools that
+        someone may approve, rather than those that she may not.
+
+        Example:
+            Policy(..., answer=lambda request, question: question.tools == {"change_address"})
+        """
+        match self.value:
+            case {"tool": str(name), "arguments": _} | {"type": "tool_approval", "name": str(name)}:
+                return frozenset({name})
+            case {"action_requests": list(calls)}:
+                return frozenset(str(each.get("name")) for each in calls if isinstance(each, dict))
+        return frozenset()
+
     def is_same(self, other: Question) -> bool:
         """Return whether both ask the same, so that an answer to one counts for the other."""
         return self.to_json() | {"asked_unix_ms": 0} == other.to_json() | {"asked_unix_ms": 0}

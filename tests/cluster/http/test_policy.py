@@ -202,6 +202,33 @@ async def test_she_answers_only_her_own_questions_and_never_those_of_tallystick(
         assert answer.status_code == (204 if question.id in hers else 403)
 
 
+@pytest.mark.parametrize("options", [{"answer": lambda request, question: question.tools == {"move"}}])
+async def test_she_approves_the_allowed_tools_and_changes_no_call(http, client):
+    move, refund = {"name": "move", "args": {}}, {"name": "refund", "args": {}}
+    values = {
+        "loop": {"tool": "move", "arguments": {}},
+        "per-call": {"type": "tool_approval", **move},
+        "batch": {"action_requests": [move, move]},
+        "mixed": {"action_requests": [move, refund]},
+        "text": "move",
+    }
+    for question_id, value in values.items():
+        with pytest.raises(TimeoutError):
+            await client.agent(NAME).ask(value, id=question_id, response_schema={}, timeout_s=0)
+
+    async def answer(question_id, value):
+        return (await http.post(f"{CHAT}/questions/{question_id}/answer", json={"value": value})).status_code
+
+    listed = (await http.get("questions?prefix=chat/ann/")).json()["items"]
+    assert {each["id"] for each in listed} == {"loop", "per-call", "batch"}
+    approve = {"type": "approve"}
+    for change in ({"type": "edit", "edited_action": move}, {"type": "respond", "message": "It is done."}):
+        assert await answer("per-call", change) == 403
+        assert await answer("batch", {"decisions": [approve, change]}) == 403
+    assert await answer("per-call", approve) == 204
+    assert await answer("batch", {"decisions": [approve, {"type": "reject", "message": "Once is enough."}]}) == 204
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"answer": lambda request, question: True}])
 async def test_her_stream_has_neither_an_error_nor_a_question_of_tallystick(http, client):
