@@ -12,6 +12,7 @@ from tallystick._model.digests import digest_of
 from tallystick.runs.identity import STEP_LABELS
 from tests.integrations.durable_scenario import pay as pay_now
 from tests.integrations.durable_scenario import shown_output, simulate, world
+from tests.integrations.subagent_limits import ONE, SubagentLimits
 from tests.simulated.workflows.harness import has_status
 from tests.wait import until
 
@@ -96,7 +97,7 @@ async def check_blocking_tool(endpoints, namespace, call, ending):
 
 
 @pytest.mark.slow
-class LoopChecks:
+class LoopChecks(SubagentLimits):
     """A subclass runs an agent named `bot` with the scenario's model, which calls `pay` once for the text "fail"."""
 
     async def say(self, text, *, pay=None, asks=True, key=None, **options):
@@ -106,6 +107,30 @@ class LoopChecks:
     async def pay_once(self, pay, **options):
         world.is_down = False
         return await self.say("fail", pay=pay, **options)
+
+    async def call_tool(self, text, pay, **options):
+        await self.say(text, pay=pay, **options)
+
+    @pytest.mark.parametrize(
+        ("own", "dollars"), [({}, 4), ({"price": lambda *_: 2, "model_calls": {"attempts": 2}}, 6)]
+    )
+    def test_a_subagent_inherits_the_options_that_it_does_not_set(self, own, dollars):
+        ends = []
+
+        async def pay(amount: int) -> None:
+            await self.say("hello", **own)
+            ends.append(asyncio.get_running_loop().time())
+
+        execute(lambda _: self.say("both", pay=pay, model_calls={"limit": ONE}, price=lambda *_: 1))
+        assert PROGRAM["usage"]["dollars"] == dollars
+        assert ends[1] - ends[0] > 2.5
+
+    def test_a_subagents_call_that_cannot_be_priced_fails_the_run(self):
+        async def pay(amount: int) -> None:
+            await self.say("hello", price=lambda *_: None)
+
+        with pytest.raises(Exception, match="the function in price has failed"):
+            execute(lambda _: self.pay_once(pay))
 
     def test_the_names_of_calls_are_a_format_and_no_prompt_is_stored(self):
         assert execute(lambda _: self.say("buy"), answers=[True]) == "done: buy"

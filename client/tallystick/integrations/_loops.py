@@ -30,7 +30,7 @@ from tallystick._blocking.portal import BorrowedPortal
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.limit import Limit
-from tallystick.errors import Invalid
+from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, Refused
 from tallystick.integrations._late_results import call_blocking
 from tallystick.integrations._loop_changes import APPROVAL, ToolCalls, call_checked, check_replaced_steps
 from tallystick.integrations._loop_ends import LoopEnd
@@ -61,6 +61,7 @@ UNRELEASED: Final = "This call has finished, but the turn ended before its resul
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
 _MILLION: Final = 1_000_000
 _NO_TOKENS: Final = "has reported no tokens. If it streams, let its client ask for them, as with include_usage"
+_OF_LIMIT: Final = ("limit", "limit_key", "limit_units")
 _OUTLINED_VALUES: Final = 2000
 _SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)
 
@@ -107,7 +108,20 @@ class LoopOptions:
                 '"output_tokens": 15}',
                 metadata={"field": "price"},
             )
-        self._price = price
+        self._price: Price | None = price
+        self._given: tuple[StepOptions, StepOptions] = model_calls or {}, tool_calls or {}
+
+    def inheriting(self) -> LoopOptions:
+        """Return these options, completed with those of the agent in whose loop the caller runs."""
+        for loop in cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get()[-1:]):
+            if loop.options and loop.scope and loop.scope.run is _scope().run:
+                return loop.options.for_subagent(*self._given, self._price)
+        return self
+
+    def for_subagent(self, model_calls: StepOptions, tool_calls: StepOptions, price: Price | None) -> LoopOptions:
+        """Return the options of a subagent that sets the given ones."""
+        model, tool = self._given
+        return LoopOptions(_merged(model, model_calls), _merged(tool, tool_calls), price or self._price)
 
     def report(self, model: str, input_tokens: int, output_tokens: int) -> None:
         """Add one model call to the usage of the current step. Raises `Invalid` if a budget can't count it."""
@@ -130,13 +144,21 @@ class LoopOptions:
                 raise Invalid(text, metadata={"field": "budget"})
 
 
+def _merged(outer: StepOptions, own: StepOptions) -> StepOptions:
+    """A key and units belong to their limit, so another limit doesn't inherit them."""
+    dropped = _OF_LIMIT if own.get("limit", outer.get("limit")) != outer.get("limit") else ()
+    return cast("StepOptions", {**{name: value for name, value in outer.items() if name not in dropped}, **own})
+
+
 def _dollars(price: Price, model: str, input_tokens: int, output_tokens: int) -> float:
     if not callable(price):
         return (input_tokens * price["input_tokens"] + output_tokens * price["output_tokens"]) / _MILLION
     try:
         return float(price(model, input_tokens, output_tokens))
     except Exception as error:  # As any other error, it would have the model called and paid again.
-        raise Invalid(f"the function in price has failed for the model {model!r}") from error
+        raise Invalid(
+            f"the function in price has failed for the model {model!r}", metadata={"field": "price"}
+        ) from error
 
 
 @dataclass(frozen=True, eq=False)
@@ -149,6 +171,7 @@ class Loop:
     check_order: Callable[[object], None] = lambda _details: None
     """Takes what the loop was given beside its prompt. It raises `Invalid` if both were stored for another loop."""
     end: LoopEnd | None = None
+    options: LoopOptions | None = None
     _replies: list[str] = field(default_factory=list)
     _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
     """By their names, the label and the result of the last model call and of each call since."""
@@ -301,13 +324,20 @@ class _Series:
 
 @contextmanager
 def open_loop(
-    name: str, key: str | int | None = None, how: str = "key=...", *, task: object = None, prompt: object = None
+    name: str,
+    key: str | int | None = None,
+    how: str = "key=...",
+    *,
+    task: object = None,
+    prompt: object = None,
+    options: LoopOptions | None = None,
 ) -> Iterator[Loop]:
     """Let the block be the next loop of the agent with this name, in the current run or step.
 
     Args:
         how: shows in errors how the adapter takes a key.
         task: the one that runs the agent. With it, loops without a key must keep to one task and to their order.
+        options: those that its subagents inherit.
 
     Raises:
         Invalid: a replay could take it for another loop, or it isn't on the event loop of the run.
@@ -339,7 +369,7 @@ def open_loop(
     check_order("prompt")
     around, own_end = cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get()), LoopEnd(scope)
     end = next((each.end for each in around if each.scope is scope), own_end)  # A guardrail's loop ends with its agent.
-    loop = Loop(name, [name, key, count], scope, partial(check_order, "details"), end)
+    loop = Loop(name, [name, key, count], scope, partial(check_order, "details"), end, options)
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))
     FRAMEWORK_LOOPS.set((*around, loop))
@@ -409,6 +439,24 @@ def is_cancelled(scope: Scope | None) -> bool:
     return execution is not None and execution.cancellation.is_delivered and not execution.suspension.over.done()
 
 
+def refusal_in(error: BaseException | None) -> Refused | None:
+    """Return Tallystick's refusal of the program that has caused a tool's error. A subagent may have wrapped it."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        if isinstance(error, Refused) and (isinstance(error, Invalid | Denied | QuotaExceeded) or ends_turn(error)):
+            return error
+        seen.add(id(error))
+        error = error.__cause__
+    return None
+
+
+def ends_turn(refusal: Refused) -> bool:
+    """Return whether a refusal concerns a loop, a limit or a budget, so that no model could do anything about it."""
+    if isinstance(refusal, Conflict):
+        return refusal.reason is Reason.RUN_CIRCLE
+    return "loop" in refusal.metadata or refusal.metadata.get("field") in ("budget", "price", "rate", "limit_key")
+
+
 def unsupported(name: str, what: str, remedy: str) -> Invalid:
     """Return the error for something whose work a replay would repeat."""
     return Invalid(f"agent {name!r} cannot be made durable with {what}. {remedy}", metadata={"loop": name})
@@ -433,8 +481,9 @@ def _policy(field: str, options: StepOptions, default: RetryPolicy) -> RetryPoli
         known = "attempts, retry_on, backoff, timeout_s, limit, limit_key and limit_units"
         raise Invalid(f"{field} takes only {known}", metadata={"field": field})
     given: dict[str, Any] = dict(options)
-    of_limit = [given.pop(name, None) for name in ("limit", "limit_key", "limit_units")]
-    policy = replace(default, **given, limit=StepLimit(*of_limit) if any(of_limit) else None)
+    shared, key, units = (given.pop(name, None) for name in _OF_LIMIT)
+    limit = StepLimit(shared, key, units, is_shared=True) if shared or key or units else None
+    policy = replace(default, **given, limit=limit)
     if problem := policy.problem() or (policy.limit and policy.limit.problem(())):
         raise Invalid(f"{field} {problem}", metadata={"field": field})
     return policy

@@ -63,6 +63,9 @@ class Permit:
         task: the one that has entered its block, if that belongs to a workflow's own code.
         can_move: says whether its wait in a task of a graph may continue on another worker.
         jobs: what threads of the default pool are doing under it.
+        is_shared: it is for a call of an adapter. Such calls directly inside it use it too, one at a time.
+        borrower: the permit that is using its row.
+        returned: is set when that permit is given up.
     """
 
     owner: Permits
@@ -81,6 +84,9 @@ class Permit:
     task: object = None
     can_move: Callable[[], bool] | None = None
     jobs: set[Future[object]] = field(default_factory=set)
+    is_shared: bool = False
+    borrower: Permit | None = None
+    returned: asyncio.Event | None = None
 
     @property
     def queue(self) -> tuple[str, str, str]:
@@ -91,9 +97,18 @@ class Permit:
         """Whether a block inside a step or a tool keeps others out with it."""
         return bool(self.is_held and self.limit.concurrency and self.name.endswith(BLOCK) and not self.outlasts_lease)
 
+    @property
+    def lender(self) -> Permit | None:
+        """The permit that it may borrow. With another one between them, the node would miss a deadlock."""
+        return self.around[-1] if self.around and self.limit.concurrency and self.shares(self.around[-1]) else None
+
+    def shares(self, outer: Permit) -> bool:
+        """Return whether it is for a subagent's call, and `outer` is for a tool around it with the same limit."""
+        return self.is_shared and outer.is_shared and outer.owner is self.owner and outer.queue == self.queue
+
     def held_around(self) -> list[Permit]:
         """Return the permits of the same queue that the steps and blocks around it hold."""
-        return [each for each in self.around if each.is_held and each.queue == self.queue]
+        return [each for each in self.around if each.is_held and not each.borrower and each.queue == self.queue]
 
 
 class Permits:
@@ -115,9 +130,8 @@ class Permits:
             self._parents_place = call.parents_place = call.parents_place or ParentsPlace(suspension)
 
     @asynccontextmanager
-    async def attempt(self, call: Call, limit: Limit, key: str, units: int) -> AsyncGenerator[None]:
+    async def attempt(self, permit: Permit, call: Call) -> AsyncGenerator[None]:
         """Hold a permit for an attempt at a step. The commit that ends the step also releases the permit."""
-        permit = Permit(self, limit, key, units, call.name)
         # Parallel calls of a step with `once_per` share their name. Those with the state already take turns.
         async with nullcontext() if call in self.state_turns else self._attempts.hold(call.name):
             try:
@@ -130,7 +144,7 @@ class Permits:
                 before = call.attempts
                 yield
                 if call.attempts > before:  # Otherwise the step had ended before.
-                    permit.number = 0
+                    permit.number, permit.is_held = 0, False
             finally:
                 AROUND.set(permit.around)
                 self.release(permit)
@@ -164,12 +178,20 @@ class Permits:
             self._spare_threads.holding_scopes.update(scope.chain)
 
     def lend(self, call: Call) -> Look | None:
-        """Free the permit of a tool that only waits in this call, and return the function that takes it again."""
-        scope = call.caller.scope
-        if scope.open_calls > 1 or call.contestants or (permit := self._taken.get(scope.inside)) is None:
-            return None
-        self._give_up(permit)
-        return partial(self.take, permit, call)
+        """Free the permits of the tools that only wait in this call, and return the function that takes them again."""
+        freed: list[Permit] = []
+        for scope in reversed(call.caller.scope.chain):
+            if scope.open_calls > 1 or call.contestants:
+                break
+            if (permit := self._taken.get(scope.inside)) and not permit.borrower:
+                self._give_up(permit)
+                freed.append(permit)
+
+        async def take_back() -> None:
+            for each in reversed(freed):
+                await self.take(each, call)
+
+        return take_back if freed else None
 
     async def wait_for_threads(self) -> None:
         """Delay the end of a failed attempt, which releases its permit, while its threads are still at work."""
@@ -182,18 +204,21 @@ class Permits:
                 return
 
     def _open_job(self, permit: Permit) -> Future[object] | None:
-        return next(iter(permit.jobs.copy()), None)
+        return next(iter(permit.jobs.copy()), self._open_job(permit.borrower) if permit.borrower else None)
 
     async def _let_blocks_end(self, _permit: Permit, _call: Call, /) -> bool:
         """Wait for the blocks around a background task, and return whether it did. Only a workflow can do that."""
         return False
 
     async def _queue_for(self, permit: Permit, call: Call) -> None:
+        if (lender := permit.lender) and await self._borrow(permit, lender, call):
+            return
         if len(permit.held_around()) >= (permit.limit.concurrency or LIMIT_CONCURRENCY):
             raise circle_at(permit.limit.name)
         _check_outer_rates(permit)
         self.state_turns.check_can_give_way(permit, call)
-        around = tuple(each.number for each in permit.around if each.is_held and each.queue[0] == self.ref.namespace)
+        rows = [each for each in permit.around if each.is_held and each.number]
+        around = tuple(each.number for each in rows if each.queue[0] == self.ref.namespace)
         if not permit.limit.concurrency:  # A wait for a rate always ends.
             around = ()
         async with self._first_in_line((permit.queue, around), permit, call):
@@ -206,10 +231,28 @@ class Permits:
         if permit.is_held and permit.limit.concurrency:
             self._taken[permit.name] = permit
 
+    async def _borrow(self, permit: Permit, lender: Permit, call: Call) -> bool:
+        """Wait for the permit of the tool around a subagent's call. Return False if that tool has ended."""
+        self.state_turns.check_can_give_way(permit, call)
+        async with self._first_in_line((lender, ()), permit, call):
+            if lender.borrower and lender.returned and not permit.is_held:
+                await self._wait(permit, call, lender.returned.wait, None)
+            if permit.is_held or permit.is_over:
+                return True
+            if permit.limit.rate and lender.is_held:  # The node counts a call for a rate when it grants a permit.
+                self._give_up(lender)
+            lender.units = permit.units
+            await self.take(lender, call)
+            if lender.is_held and not permit.is_over:
+                lender.borrower, lender.returned, permit.is_held = permit, asyncio.Event(), True
+                self._taken[permit.name] = permit
+        return permit.is_held or permit.is_over
+
     def release(self, permit: Permit) -> None:
-        """End the attempt or the block of a permit."""
+        """End the attempt or the block of a permit. If it is borrowed, it is freed when it comes back."""
         permit.is_over = True
-        self._give_up(permit)
+        if not (permit.borrower and permit.is_held):
+            self._give_up(permit)
 
     @contextmanager
     def awaiting(self, runs: Sequence[int]) -> Iterator[None]:
@@ -317,6 +360,11 @@ class Permits:
         self._taken.pop(permit.name, None)
         if self._parents_place:
             self._parents_place.record(permit, is_used=False)
+        if (lender := permit.lender) and lender.borrower is permit and lender.returned:
+            lender.borrower = None
+            lender.returned.set()
+            if lender.is_over:
+                self._give_up(lender)
 
         async def release() -> None:
             if asking:
@@ -370,11 +418,12 @@ class Permits:
 def _check_outer_rates(permit: Permit) -> None:
     """Calls that a rate has spaced can pile up at an inner limit, and then begin together."""
     for outer in permit.around:
-        if outer.limit.rate and not outer.is_over:
+        if outer.limit.rate and not (outer.is_over or permit.shares(outer)):
             raise Invalid(
                 f"limit {permit.limit.name!r} is used inside a step or block of limit {outer.limit.name!r}, so the "
                 "calls that it delays could exceed the outer rate. Give the rate to the inner limit, or make the two "
-                "calls one after the other"
+                "calls one after the other",
+                metadata={"field": "rate"},
             )
 
 

@@ -6,12 +6,15 @@ import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from typing import Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
 from tallystick.runs.current import CURRENT
 from tallystick.runs.limit_block import AROUND
+
+MODEL_JOBS: Final[ContextVar[set[Future[object]] | None]] = ContextVar("tallystick_model_jobs", default=None)
+"""The `jobs` of the permit for the last model call of a graph. Its code has no scope, so `AROUND` lacks that permit."""
 
 _TAKEN: Final = object()
 _of_loop: Final[WeakValueDictionary[int, SpareThreads]] = WeakValueDictionary()
@@ -50,16 +53,19 @@ class SpareThreads:
         if executor is not None:
             return self._plain(executor, func, *args)
         scope, around, context, job = CURRENT.get(), AROUND.get(), copy_context(), Future[object]()
-        unclaimed, jobs = {job: True}, around[-1].jobs if around else set()
+        unclaimed = {job: True}
+        holders = [jobs for jobs in (around[-1].jobs if around else None, MODEL_JOBS.get()) if jobs is not None]
 
         def run_once() -> object:
             if not unclaimed.pop(job, False):
                 return _TAKEN
-            jobs.add(job)
+            for jobs in holders:
+                jobs.add(job)
             try:
                 return func(*args)
             finally:
-                jobs.discard(job)
+                for jobs in holders:
+                    jobs.discard(job)
                 job.set_result(None)
 
         first = self._plain(None, run_once)

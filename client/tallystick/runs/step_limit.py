@@ -18,11 +18,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class StepLimit:
-    """The options `limit`, `limit_key` and `limit_units` of `tallystick.step`."""
+    """The options `limit`, `limit_key` and `limit_units` of `tallystick.step`. `is_shared` is as in `Permit`."""
 
     limit: Limit
     key: str | Callable[..., object] | None = None
     units: str | Callable[..., float] | float | None = None
+    is_shared: bool = False
 
     def __post_init__(self) -> None:
         HAS_LIMITED_STEPS.set()
@@ -48,13 +49,14 @@ class StepLimit:
         self, attempt: AbstractAsyncContextManager[None], call: Call, arguments: Mapping[str, object]
     ) -> AsyncGenerator[None]:
         """Take a permit, and then enter the block of an attempt."""
-        from tallystick.runs.permits import permits_of
+        from tallystick.runs.permits import Permit, permits_of
 
         with call.caller.scope.entered():  # The functions may use `current_run`.
             key, units = self.key_and_units(arguments)
         permits = permits_of(call.caller.scope.run)
         call.is_limited = True
-        async with permits.attempt(call, self.limit, key, units) if permits else nullcontext(), attempt:
+        permit = Permit(permits, self.limit, key, units, call.name, is_shared=self.is_shared) if permits else None
+        async with permit.owner.attempt(permit, call) if permit else nullcontext(), attempt:
             yield
 
     def key_and_units(self, arguments: Mapping[str, object]) -> tuple[str, int]:
@@ -63,7 +65,8 @@ class StepLimit:
             key, units = _value(self.key, arguments, ""), _value(self.units, arguments, 1)
         except Exception as error:  # It must not count as a failed attempt.
             raise Invalid(
-                f"the function in limit_key or limit_units has failed for limit {self.limit.name!r}"
+                f"the function in limit_key or limit_units has failed for limit {self.limit.name!r}",
+                metadata={"field": "limit_key"},
             ) from error
         return checked_key(self.limit, key), checked_units(self.limit, units)
 

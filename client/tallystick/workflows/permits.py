@@ -61,7 +61,7 @@ class WorkflowPermits(Permits):
 
     def release(self, permit: Permit) -> None:
         """A cancelled step keeps its permit while a thread that it has started is still at work."""
-        if permit.is_held and permit.number and (job := self._open_job(permit)):
+        if permit.is_held and (job := self._open_job(permit)):
             job.add_done_callback(lambda _: self._release_from_thread(permit))
         else:
             super().release(permit)
@@ -69,7 +69,8 @@ class WorkflowPermits(Permits):
                 ended.set()
 
     def _open_job(self, permit: Permit) -> Future[object] | None:
-        return self._cancellation.open_job(permit.name)
+        of_borrower = self._open_job(permit.borrower) if permit.borrower else None
+        return self._cancellation.open_job(permit.name) or of_borrower
 
     async def _let_blocks_end(self, permit: Permit, call: Call, /) -> bool:
         if call.caller.scope.inside or call in self.state_turns:

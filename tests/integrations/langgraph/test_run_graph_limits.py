@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import suppress
 
 import pytest
 from langchain_core.language_models import FakeListChatModel
@@ -12,6 +13,8 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
+from tests.integrations.langgraph.test_run_graph import own_agent
+from tests.integrations.subagent_limits import SubagentLimits
 from tests.simulated.workflows.harness import has_status, simulated
 from tests.wait import WITHIN_S, until
 
@@ -144,7 +147,7 @@ async def test_a_stopping_worker_waits_only_for_a_task_that_has_made_a_call(clus
 @pytest.mark.parametrize("node", ["awaits", "on_thread"])
 async def test_a_model_without_token_counts_is_refused_under_a_budget(tmp_path, node):
     async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
-        with pytest.raises(tallystick.Invalid, match="has reported no tokens"):
+        with pytest.raises(tallystick.Invalid, match="'FakeListChatModel' has reported no tokens"):
             await client.agent("a").run(limited_turn.with_options(budget={"output_tokens": 100}), node)
 
 
@@ -274,3 +277,33 @@ async def test_a_deadlock_under_the_permit_of_a_tool_is_reported(cluster, client
         run = await client.agent("a").start(tools_turn, name, 1)
         with pytest.raises(tallystick.Conflict, match="would wait forever"):
             await run.result(timeout_s=60)
+
+
+class TestSubagents(SubagentLimits):
+    async def call_tool(self, text, pay, **options):
+        graph, given = own_agent(pay), {"messages": [("user", text)]}
+        await (run_graph(tallystick.current_run().agent, graph, given, **options) if options else graph.ainvoke(given))
+
+
+@tool
+async def compacts() -> None:
+    """Do what a workflow may not do."""
+    await tallystick.current_run().agent.compact(before=1)
+
+
+async def hides_refusal(_state):
+    with suppress(Exception):
+        await compacts.ainvoke({})
+
+
+async def hides_deadlock(_state):
+    with suppress(Exception):
+        await nests.ainvoke({"order": 1})
+
+
+@simulated()
+async def test_a_graph_cannot_hide_a_refusal_in_a_tool(cluster, client, caplog):
+    await client.agent("a").run(limited_turn, "hides_refusal")
+    assert "tool/compacts was refused, but its task continues" in caplog.text
+    with pytest.raises(tallystick.Conflict, match="would wait forever"):
+        await client.agent("b").run(limited_turn, "hides_deadlock")

@@ -85,7 +85,8 @@ async def flaky():
 
 @tallystick.workflow
 async def mishap(agent, text):
-    state = await run_graph(agent, input={"messages": [("user", text)]}, model_calls={"backoff": 0.001}, **DEPLOYED)
+    options = {"model_calls": {"backoff": 0.001}, **DEPLOYED}
+    state = await run_graph(agent, input={"messages": [("user", text)]}, **options)
     return [message.content for message in state["messages"]]
 
 
@@ -243,6 +244,28 @@ async def test_a_tool_that_has_timed_out_keeps_its_permit_until_its_thread_ends(
     finally:
         MAY_BOOK.set()
     with pytest.raises(TimeoutError, match="tool/book took longer"):
+        await run.result(timeout_s=60)
+
+
+class SlowScript(Script):
+    def _generate(self, messages, stop=None, run_manager=None, **options):
+        book.func()
+        return super()._generate(messages)
+
+
+@pytest.mark.parametrize("is_awaited", [False, True])
+async def test_a_model_that_has_timed_out_keeps_its_permit_until_its_thread_ends(ann, is_awaited):
+    model, limit = SlowScript(replies=[AIMessage("late")]), tallystick.Limit("one", concurrency=1)
+    graph = create_agent(model) if is_awaited else chain(model=lambda _: {"messages": [model.invoke("hi")]}).compile()
+    run = await start(ann, graph, model_calls={"timeout_s": 0.5, "attempts": 1, "limit": limit})
+    try:
+        await until(lambda: "begin" in EVENTS)
+        with pytest.raises(TimeoutError):
+            await run.result(timeout_s=1.5)
+        assert [each.is_held async for each in ann.client.permits()] == [True]
+    finally:
+        MAY_BOOK.set()
+    with pytest.raises(TimeoutError, match="model took longer"):
         await run.result(timeout_s=60)
 
 

@@ -490,10 +490,11 @@ def test_a_guardrail_that_decides_otherwise_in_a_replay_changes_no_call(admits_f
 
 
 @tallystick.workflow
-async def nests_limit(_agent):
+async def nests_limit(agent):
     @function_tool
     async def delegate() -> str:
-        return await answer(Agent(name="inner", model=ScriptedModel([])), model_calls=limited)
+        async with agent.limit(limited["limit"]):
+            return "entered"
 
     limited = {"limit": tallystick.Limit("nested", concurrency=1)}
     return await answer(Agent(name="outer", model=calling("delegate"), tools=[delegate]), tool_calls=limited)

@@ -19,6 +19,7 @@ from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.run import Run
 from tallystick.runs.scope import Caller, Scope, outside_runs
+from tallystick.runs.spare_threads import MODEL_JOBS
 from tallystick.runs.step_limit import StepLimit
 
 _LOOK_AGAIN_S: Final = 0.05
@@ -59,10 +60,15 @@ class GraphPermits(BaseCallbackHandler):
         """Record that a call needs a permit. A thread waits here, since LangChain would ignore a coroutine's error."""
         key, units = limit.key_and_units({})
         permit = Permit(self._permits, limit.limit, key, units, scope.inside, around=self.around(scope))
-        self._of_scope[scope], permit.can_move = permit, can_move
+        self._of_scope[scope], permit.can_move, permit.is_shared = permit, can_move, True
         self._wanted[run_id] = _Wanted(permit, scope, on_taken, running_loop() is None)
         if running_loop() is not self._run.loop:
             run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._take(run_id=run_id))
+
+    def watch_model(self, run_id: UUID) -> None:
+        """Let a model call keep its permit while it works on a thread, as `ainvoke` of a blocking model does."""
+        if wanted := self._wanted.get(run_id):
+            MODEL_JOBS.set(wanted.permit.jobs)
 
     def around(self, scope: Scope) -> tuple[Permit, ...]:
         """Return the permits around the running code, including those of the graph's calls around its scope."""
@@ -76,14 +82,14 @@ class GraphPermits(BaseCallbackHandler):
         """Return whether a call has its permit and works on a thread, which no cancel stops."""
         return (wanted := self._wanted.get(run_id)) is not None and wanted.is_blocking and wanted.permit.is_held
 
-    def end(self, run_id: UUID) -> None:
+    def end(self, run_id: UUID, *, waits_for_jobs: bool = True) -> None:
         """Release the permit of a call, if it has one, once the work that it has given to threads has ended."""
 
         def try_again(_job: object) -> None:
             with suppress(RuntimeError):  # The client has been closed.
                 self._run.loop.call_soon_threadsafe(self.end, run_id)
 
-        if (wanted := self._wanted.get(run_id)) and (jobs := wanted.permit.jobs.copy()):
+        if (wanted := self._wanted.get(run_id)) and waits_for_jobs and (jobs := wanted.permit.jobs.copy()):
             jobs.pop().add_done_callback(try_again)
         elif wanted:
             del self._wanted[run_id], self._of_scope[wanted.scope]
@@ -96,7 +102,7 @@ class GraphPermits(BaseCallbackHandler):
             while permit.is_held and self._run.loop.time() < until_s:  # noqa: ASYNC110 - nothing signals a lent permit
                 await asyncio.sleep(_LOOK_AGAIN_S)
             if permit.is_held:
-                warn_once(f"a thread of a failed tool hangs, so it may no longer count for limit {permit.limit.name!r}")
+                warn_once(f"a thread of a failed call hangs, so it may no longer count for limit {permit.limit.name!r}")
 
     async def _take(self, *_: Any, run_id: UUID, **_event: Any) -> None:
         if running_loop() is self._run.loop and (wanted := self._wanted.get(run_id)):

@@ -31,8 +31,8 @@ from pydantic_core import to_jsonable_python
 
 from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
-from tallystick.errors import Invalid, TallystickError
-from tallystick.integrations._loops import LoopOptions, is_cancelled, outline
+from tallystick.errors import Invalid, Refused, TallystickError
+from tallystick.integrations._loops import LoopOptions, ends_turn, is_cancelled, outline, refusal_in
 from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
 from tallystick.integrations._moved_keys import check_first_key
 from tallystick.integrations.langgraph.effect_inputs import content_digest
@@ -79,6 +79,7 @@ class Part:
         inner: the calls that it has begun.
         runner: the asyncio task that executes it, unless it is on a thread or has failed.
         asked_for: the ids of the tool calls that its own model calls have returned.
+        refused_calls: the warnings that are due if it succeeds although Tallystick has refused its calls.
         results: what its calls of models and tools have returned.
         is_function, has_uneven_tasks: it is a `@task`; only some of its own `@task` calls have ended.
     """
@@ -102,7 +103,8 @@ class Part:
     is_function: bool = False
     has_uneven_tasks: bool = False
     parent: Part | None = None
-    refusal: Invalid | None = None
+    refusal: Refused | None = None
+    refused_calls: list[str] = field(default_factory=list)
     results: dict[Part, object] = field(default_factory=dict)
     runner: asyncio.Task[Any] | None = None
     asked_for: set[str] = field(default_factory=set)
@@ -118,10 +120,10 @@ class Part:
 
     def refuse_subgraph(self) -> Invalid:
         """Return the error for a changed subgraph. It also ends the task if its code catches it."""
-        self.refusal = Invalid(
+        refusal = self.refusal = Invalid(
             f"a subgraph of {self.label} no longer has a node or join at which it has stopped. {DEPLOY_EARLIER}"
         )
-        return self.refusal
+        return refusal
 
     def timeout_error(self) -> TimeoutError:
         """Return the error for a call that has exceeded its time limit."""
@@ -342,10 +344,13 @@ class GraphTasks(BaseCallbackHandler):
         identity = id_ if id_ and id_ not in task.asked_for else event.get("inputs") or input_str
         self._begin_call(run_id, event, f"tool/{serialized.get('name')}", identity, self._options.tool).is_silent = True
 
-    def on_llm_start(self, *_: Any, run_id: UUID, **event: Any) -> None:
+    def on_llm_start(self, serialized: dict[str, Any] | None, *_: Any, run_id: UUID, **event: Any) -> None:
         self.has_called_model = True
         part = self._begin_call(run_id, event, "model", None, self._options.model)
+        part.model = part.model or (serialized or {}).get("name", "")
         part.is_silent |= TAG_NOSTREAM in (event.get("tags") or ())
+        if self.permits:
+            self.permits.watch_model(run_id)
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
         text = token if chunk is None else chunk.text
@@ -520,20 +525,20 @@ class GraphTasks(BaseCallbackHandler):
             parent.inner.append(run_id)
         self._on_loop(begin)
 
-    def _end(self, run_id: UUID, error: BaseException | None) -> None:
+    def _end(self, run_id: UUID, error: BaseException | None, *, is_abandoned: bool = False) -> None:
+        """End a part. It is abandoned if its caller has ended without a cancel."""
         is_cancel = isinstance(error, asyncio.CancelledError)
         if (part := self._open.pop(run_id, None)) is None:
             if self.permits and not is_cancel and self.permits.is_held_by_thread(run_id):
                 self._on_loop(partial(self.permits.end, run_id))
             return
         for inner in part.inner:  # A cancelled call may not report its end.
-            self._end(inner, asyncio.CancelledError())
+            self._end(inner, asyncio.CancelledError(), is_abandoned=is_abandoned or not is_cancel)
         scope, suspension = part.scope, self._execution.suspension
         if isinstance(error, GraphInterrupt) and scope.failures.is_of_calls(error):
             self.interrupted_steps.update(each.id for each in error.args[0])
         self._check_repeats(part, error)
-        if part.refusal and part.parent and part.parent is not self._root:  # A `ToolNode` may catch a subgraph's error.
-            part.parent.refusal = part.refusal
+        self._pass_on_refusal(part, error)
         if has_failed := error is not None and not isinstance(error, GraphBubbleUp):
             with self._lock:
                 self.failed.setdefault(id(error), (error, part))
@@ -546,9 +551,10 @@ class GraphTasks(BaseCallbackHandler):
             suspension.count_call(part.outer, -1)
             if isinstance(error, ParentCommand | None):
                 self.answers.check_end(scope, part.label)
-            may_continue = is_cancel and part.label != "model"  # A tool's thread reports its own end.
+            # A thread reports the end of its call, except for a model's stream that nobody reads any longer.
+            may_continue = is_cancel and not (is_abandoned and part.label == "model")
             if self.permits and not (may_continue and self.permits.is_held_by_thread(run_id)):
-                self.permits.end(run_id)
+                self.permits.end(run_id, waits_for_jobs=may_continue or part.label != "model")
             if part in self._late and not is_cancel and self._limit.when() is None:
                 self._late.remove(part)
             self._stop_timer(part)
@@ -563,6 +569,16 @@ class GraphTasks(BaseCallbackHandler):
                     self._execution.control.output.begin_attempt(scope, 0)  # This withdraws its text.
 
         self._on_loop(end)
+
+    def _pass_on_refusal(self, part: Part, error: BaseException | None) -> None:
+        """A `ToolNode` or middleware may catch the error of a call or a subgraph, and show it only to the model."""
+        for warning in part.refused_calls if error is None else ():
+            warn_once(warning)
+        if part.parent and part.parent is not self._root:
+            if part.request and (refusal := refusal_in(error)):
+                part.parent.refused_calls.append(f"{part.label} was refused, but its task continues: {refusal.message}")
+                part.refusal = part.refusal or (refusal if ends_turn(refusal) else None)
+            part.parent.refusal = part.refusal or part.parent.refusal
 
     def _check_repeats(self, part: Part, error: BaseException | None) -> None:
         """Notice what would go wrong when the task of a part that has just ended runs again."""

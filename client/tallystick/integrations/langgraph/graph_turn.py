@@ -136,9 +136,11 @@ async def run_graph(
         raise Invalid("compile the graph for run_graph without a checkpointer, or with a TallystickSaver")
     default: RunnableConfig = {"configurable": {"thread_id": agent.name if key is None else f"{agent.name}/{key}"}}
     thread_id = str(merge_configs(default, graph.config, config)["configurable"]["thread_id"])
-    options = LoopOptions(model_calls, tool_calls, price)
+    options = LoopOptions(model_calls, tool_calls, price).inheriting()
     # Under its own name, a renamed graph would begin its turn again.
-    with open_loop("LangGraph", key, task=asyncio.current_task(), prompt=content_digest(input)) as loop:
+    with open_loop(
+        "LangGraph", key, task=asyncio.current_task(), prompt=content_digest(input), options=options
+    ) as loop:
         loop.check_order([thread_id, sorted(graph.nodes), outline(context)])
         return await _Turn(scope, loop, graph, saver, options, config, context).run(thread_id, input)
 

@@ -28,7 +28,7 @@ from pydantic_core import to_jsonable_python
 
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
-from tallystick.errors import Conflict, Invalid, Reason
+from tallystick.errors import Invalid
 from tallystick.integrations._loops import (
     HOOK_WARNING,
     NO_RESULT,
@@ -37,6 +37,8 @@ from tallystick.integrations._loops import (
     Loop,
     LoopOptions,
     checked_tool,
+    ends_turn,
+    refusal_in,
     tally,
     tallying,
     unsupported,
@@ -155,7 +157,8 @@ class DurableCopies:
     async def _reply(self, model: Model, request: Any) -> ModelResponse:
         async def attempt() -> object:
             reply = await request()
-            self.options.report(str(getattr(model, "model", "")), reply.usage.input_tokens, reply.usage.output_tokens)
+            name = str(getattr(model, "model", type(model).__name__))
+            self.options.report(name, reply.usage.input_tokens, reply.usage.output_tokens)
             output = [each.to_dict(mode="json", warnings=False) for each in reply.output]
             more = {name: value for name in _REPLY_FIELDS if (value := getattr(reply, name, None)) is not None}
             return {"output": output, "usage": serialize_usage(reply.usage), "response_id": reply.response_id, **more}
@@ -205,12 +208,12 @@ class DurableCopies:
             """Let the step see an error that it retries. The model gets only the last one."""
             nonlocal failed
             failed += 1
-            is_of_adapter = isinstance(error, Invalid) and "loop" in error.metadata
-            is_deadlock = isinstance(error, Conflict) and error.reason is Reason.RUN_CIRCLE
-            if is_of_adapter or is_deadlock or retry.pause_s(error, failed, Random(0)) is not None:
+            if (refusal := refusal_in(error)) and ends_turn(refusal):
+                raise refusal
+            if retry.pause_s(error, failed, Random(0)) is not None:
                 raise error
-            if isinstance(error, Invalid):
-                warn_once(f"the tool {tool.name!r} was refused, and only its model gets the error: {error.message}")
+            if refusal:
+                warn_once(f"the tool {tool.name!r} was refused, and only its model gets the error: {refusal.message}")
             return await maybe_invoke_function_tool_failure_error_function(
                 function_tool=tool, context=context, error=error
             )

@@ -150,7 +150,8 @@ def _durable(
         raise unsupported(agent.name, "a RunState, a sandbox or an input queue", "Call Runner.run in a step")
     if not isinstance(runner := get_default_agent_runner(), _SubagentRunner):
         set_default_agent_runner(_SubagentRunner(runner))
-    with open_loop(agent.name, key, "run_agent(..., key=...)", task=asyncio.current_task(), prompt=prompt) as loop:
+    steps, task = steps.inheriting(), asyncio.current_task()
+    with open_loop(agent.name, key, "run_agent(..., key=...)", task=task, prompt=prompt, options=steps) as loop:
         session_id, model = getattr(options.get("session"), "session_id", None), config.model or agent.model
         details = [agent.instructions, getattr(model, "model", model), session_id, options.get("conversation_id")]
         loop.check_order([outline(details), outline(options.get("context"))])

@@ -171,7 +171,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         if not self.in_durable_context:
             return await super().wrap_run(ctx, handler=handler)
         around, key = _RUNNING.get(), (ctx.metadata or {}).get(_KEY)
-        with open_loop(self.name, key, f'metadata={{"{_KEY}": ...}}', task=_CALLER.get(), prompt=ctx.prompt) as loop:
+        how, options = f'metadata={{"{_KEY}": ...}}', self._loop_options.inheriting()
+        with open_loop(self.name, key, how, task=_CALLER.get(), prompt=ctx.prompt, options=options) as loop:
             _RUNNING.set(running := _AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
             counted = RunUsage(requests=ctx.usage.requests)
             try:
@@ -282,9 +283,10 @@ class _Step:
     async def __call__(self, params: Any, *, config: object = None) -> Any:  # noqa: ARG002 - `options` has it
         ctx = params.ctx if hasattr(params, "ctx") else params.run_context
         kind, codec, loop = self.operation.operation_id, self.operation.result_codec, _loop_of(self.name, ctx)
-        place, retry = _place(ctx, ctx.tool_call_id), self.options.model
+        options = loop.options or self.options.inheriting()
+        place, retry = _place(ctx, ctx.tool_call_id), options.model
         if is_tool := isinstance(kind, durable.ToolsetCallToolId):
-            label, retry = f"tool/{params.name}", self.options.tool
+            label, retry = f"tool/{params.name}", options.tool
             was_asked = loop.has_begun(f"approval/{ctx.tool_name}", place)
             if was_asked and not (ctx.tool_call_approved or loop.has_begun(label, place)):
                 raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.
@@ -299,7 +301,7 @@ class _Step:
         else:
             label = "agent/" + durable.JournalOperationNamer(self.name).operation_name(kind)
             if isinstance(kind, durable.CapabilityOperationId | durable.EventStreamHandlerId):  # They can have effects.
-                retry = self.options.tool
+                retry = options.tool
 
         spent = None
 
@@ -318,7 +320,7 @@ class _Step:
                     error.attempts = ()  # They can't be stored, and the agent would read them in a replay.
                 raise
             if isinstance(reply := getattr(result, "response", result), ModelResponse):
-                self.options.report(reply.model_name or "", reply.usage.input_tokens, reply.usage.output_tokens)
+                options.report(reply.model_name or "", reply.usage.input_tokens, reply.usage.output_tokens)
                 if isinstance(kind, durable.ModelRequestId) and not kind.streaming:
                     loop.emit(reply.text or "")
             dumped: Any = codec.dump(result)

@@ -1,0 +1,105 @@
+"""Tests of a limit on tools that have subagents, for all three adapters."""
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+
+import tallystick
+from tests.integrations.durable_scenario import simulate
+from tests.simulated.workflows.harness import has_status
+
+ONE = tallystick.Limit("tools", concurrency=1)
+_PROGRAM = {}
+
+
+@tallystick.workflow(strict=True)
+async def delegating(agent):
+    await _PROGRAM["body"]()
+    await agent.sleep(5)
+
+
+@tallystick.step(limit=ONE)
+async def needs_same_limit(): ...
+
+
+@tallystick.workflow
+async def limited_child(_agent):
+    await needs_same_limit()
+
+
+@pytest.mark.slow
+class SubagentLimits:
+    async def call_tool(self, text, pay, **options):
+        """Run an agent that calls `pay` as the script for this text says. Without options, it is a subagent."""
+        raise NotImplementedError
+
+    def _run(self, work, limit, *, texts=("both", "both"), runs=2, watch=None):
+        def delegate(text, *rest):
+            async def pay(amount: int) -> None:
+                """Pay an amount."""
+                await (self.call_tool(rest[0], delegate(*rest)) if rest else work())
+
+            return pay
+
+        async def scenario(cluster, client):
+            async with client.worker(delegating, limited_child):
+                started = [await client.agent(str(n)).start(delegating) for n in range(runs)]
+                if watch:
+                    await watch(cluster, client, *started)
+                for run in started:
+                    await run.result(timeout_s=600)
+                    assert not (await run.info()).warnings
+
+        _PROGRAM["body"] = lambda: self.call_tool(texts[0], delegate(*texts), tool_calls={"limit": limit})
+        simulate(scenario)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(
+        ("numbers", "depth", "gap_s"),
+        [
+            ({"concurrency": 1}, 2, 2),
+            ({"concurrency": 1}, 3, 2),
+            ({"rate": 1, "per_s": 5}, 2, 4.5),
+            ({"concurrency": 2, "rate": 1, "per_s": 5}, 3, 4.5),
+        ],
+    )
+    def test_the_tools_of_subagents_queue_for_their_parents_limit(self, numbers, depth, gap_s):
+        starts = []
+
+        async def work():
+            starts.append(asyncio.get_running_loop().time())
+            await asyncio.sleep(2)
+
+        self._run(work, tallystick.Limit("tools", **numbers), texts=["both"] * depth)
+        assert len(starts) == 2 * 2**depth
+        assert min(later - earlier for earlier, later in pairwise(starts)) >= gap_s - 0.001
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("texts", [("both", "twice"), ("twice", "both")])
+    def test_no_permit_is_held_while_subagents_wait_for_a_person(self, texts):
+        held = []
+
+        async def work():
+            await (run := tallystick.current_run()).agent.ask("Pay?")
+            held.append(sum([each.is_held async for each in run.client.permits()]))
+
+        async def watch(cluster, client, run):
+            for _ in range(4):
+                await cluster.sleep(20)
+                await has_status(run, "waiting")
+                assert [each async for each in client.permits()] == []
+                await client.answer((await anext(client.questions())).id, value=True)
+
+        self._run(work, ONE, texts=texts, runs=1, watch=watch)
+        assert held == [1] * 4
+
+    def test_the_child_of_a_subagents_tool_gets_the_permit(self):
+        async def work():
+            await (await tallystick.current_run().client.agent("child").start(limited_child)).result()
+
+        self._run(work, ONE, texts=("both", "twice"), runs=1)
+
+    def test_a_deadlock_in_a_subagents_tool_fails_the_run(self):
+        with pytest.raises(Exception, match="would wait forever"):
+            self._run(needs_same_limit, ONE, texts=("twice", "twice"), runs=1)
