@@ -85,7 +85,7 @@ class Portal:
         if os.getpid() != self._pid:  # a fork, which has neither the thread nor the client's connections
             return
         with self._lock:
-            if self._closed:
+            if self._closed or not self._stop.alive:  # The end of the program may have stopped the loop.
                 return
             self._closed = True
         try:
@@ -106,7 +106,7 @@ class Portal:
         context = copy_context()  # for the coroutine alone: tasks that this thread runs later must stay apart
         context.run(caller_thread.set, threading.current_thread())
         with self._lock:
-            if not self._closed:
+            if not (self._closed or self.loop.is_closed()):
                 return context.run(asyncio.run_coroutine_threadsafe, coroutine, self.loop)
         coroutine.close()
         raise Unavailable("the client is closed", reason=Reason.STOPPING)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from typing import cast
@@ -173,3 +175,14 @@ def test_a_blocking_call_leaves_later_tasks_of_its_thread_apart(portal: Portal) 
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         one, other = runner.run(of_two_tasks())
     assert one is not other
+
+
+@pytest.mark.slow
+def test_closing_does_nothing_once_the_end_of_the_program_has_stopped_the_loop() -> None:
+    program = """
+import atexit
+atexit.register(lambda: portal.close(None))
+from tallystick._blocking.portal import Portal
+portal = Portal()
+"""
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, timeout=60).stderr == b""
