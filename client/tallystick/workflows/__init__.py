@@ -12,6 +12,7 @@ claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, 
     suspension.py      gives up the worker when the code only waits
     cancellation.py    delivers a cancel at the same place in every execution
     hold.py            holds a strict run whose replay has diverged
+    new_errors.py      notices an error of changed code that a call in `finally` would hide
     saves.py           finds a stored `save` after an upcaster has changed the state
     failed_children.py retries the children whose errors had ended the run
     step_output.py     withdraws the text of attempts that have failed

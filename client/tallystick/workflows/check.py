@@ -24,12 +24,14 @@ from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import watching_threads
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.code import suspended
-from tallystick.workflows.control import WAITS, WorkflowControl
+from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.decorator import Workflow
-from tallystick.workflows.execution import Blocking, Execution, own_frames
+from tallystick.workflows.execution import Blocking, Execution
+from tallystick.workflows.new_errors import NewErrors, described
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import STATUSES, RunCheck, RunStatus
+from tallystick.workflows.waits import WAITS
 from tallystick.workflows.worker import check_workflows
 
 CHECK_LIMIT_S: Final = 10.0
@@ -122,12 +124,15 @@ class _NoLease:
 class _DryControl(WorkflowControl):
     """Stops each call that has no stored outcome. Once `enters_blocks` is done, `Agent.limit` needs none."""
 
-    def __init__(self, *parts: Any) -> None:
+    def __init__(self, errors: NewErrors, *parts: Any) -> None:
         super().__init__(*parts)
+        self.errors: Final = errors
         self.stopped: Final[list[Call]] = []
         self.enters_blocks: Final[asyncio.Future[None]] = asyncio.get_running_loop().create_future()
 
     async def admit(self, call: Call) -> None:
+        if not self._cancellation.is_wanted or self._cancellation.may_first_reach(call):
+            self.errors.at(call)
         await super().admit(call)
         if not call.has_outcome:
             self.stopped.append(call)
@@ -150,7 +155,7 @@ class _DryExecution(Execution):
         log, writer = checker.open_log(store, run.agent), OutputWriter(store)
         super().__init__(run, workflow, log, lease, writer, checker.blocking, lambda: None, is_strict=checker.strict)
         parts = self._step_output, self._delays, self._code, self.suspension, self.cancellation
-        self._replay.control = self._dry = _DryControl(run, store, *parts)
+        self._replay.control = self._dry = _DryControl(NewErrors(self._scope), run, store, *parts)
         self._replay.divergence.decide = None
         self._limit_s, self._has_tried_write = checker.limit_s, False
         awaits = (
@@ -184,6 +189,7 @@ class _DryExecution(Execution):
             self.suspension.mark_over(unwinds=True)
             await asyncio.wait([code], timeout=_UNWIND_S)
             code.cancel()
+        problem = problem or await self._hidden_error(code)
         repeated = tuple(each.short_name for each in await self._unasked_effects())
         return replace(
             result, new_call=await self._new_call(or_wait=bool(repeated)), may_repeat=repeated, problem=problem
@@ -210,8 +216,7 @@ class _DryExecution(Execution):
                 error = None if code.cancelled() else code.exception()
                 if not (isinstance(error, Exception) and (self._was_waiting or await self._unasked())):
                     return ""
-                place = "".join(f" at {each.filename}:{each.lineno}" for each in own_frames(error)[-1:])
-                return f"its replay fails with {type(error).__name__}{place}"
+                return f"its replay fails with {described(error)}"
             if asked != len(self._scope.asked):
                 asked, since_s, quiet_looks = len(self._scope.asked), now_s(), 0
             elif now_s() - since_s >= self._limit_s:
@@ -223,6 +228,18 @@ class _DryExecution(Execution):
             if quiet_looks == _QUIET_LOOKS and not self._dry.enters_blocks.done() and await self._unasked():
                 self._dry.enters_blocks.set_result(None)  # The stored calls may be inside a block that was added.
                 quiet_looks = 0
+        return ""
+
+    async def _hidden_error(self, code: asyncio.Future[object]) -> str:
+        """Say which error the unwound code was handling at a new call, or return ""."""
+        try:
+            stop = code.exception() if code.done() else None
+        except asyncio.CancelledError as cancel:
+            stop = cancel
+        if (error := self._dry.errors.behind(stop)) and (
+            self._was_waiting or self._stored.cancel or await self._unasked()
+        ):
+            return f"its replay raises {error}"
         return ""
 
     async def _new_call(self, *, or_wait: bool) -> str:

@@ -11,7 +11,7 @@ from weakref import WeakSet
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
-from tallystick.runs.identity import ASK, LIMIT
+from tallystick.runs.identity import LIMIT
 from tallystick.runs.races import FIRST
 from tallystick.runs.replay import Call
 from tallystick.runs.retry import exit_as_error, mark_ordinary
@@ -21,11 +21,12 @@ from tallystick.v1 import workflow_pb2
 from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
 from tallystick.workflows.delays import Delays
+from tallystick.workflows.new_errors import note_if_in_handler
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Suspended
-from tallystick.workflows.waits import RECEIVE, SLEEP, WAIT_FOR
+from tallystick.workflows.waits import RECEIVE, SLEEP, WAITS
 
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""
@@ -36,7 +37,6 @@ _CALLS_OVER_BUDGET: Final = 10
 
 EDIT_CONTEXT: Final = "agent.edit_context"
 READ_CONTEXT: Final = "agent.read_context"
-WAITS: Final = frozenset({RECEIVE, SLEEP, WAIT_FOR, "run.result", "agent.results", LIMIT, ASK})
 _COUNTED: Final = frozenset(
     {RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read", EDIT_CONTEXT, READ_CONTEXT}
 )
@@ -100,6 +100,7 @@ class WorkflowControl:
         if not call.has_outcome:
             if call.label in WAITS:
                 call.caller.scope.run.replay.divergence.mix_ups.has_waited = True
+            note_if_in_handler(call)
             await self._suspension.before_making(call.caller.scope)
 
     @asynccontextmanager

@@ -11,7 +11,6 @@ import functools
 import hashlib
 import inspect
 import logging
-import re
 import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager, suppress
@@ -52,6 +51,7 @@ from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.delays import Delays
 from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.hold import Hold
+from tallystick.workflows.new_errors import own_frames
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.saves import Saves
 from tallystick.workflows.step_output import StepOutput
@@ -71,8 +71,6 @@ WAITING_S: Final = 2.0
 
 _UNWIND_S: Final = 5.0
 """How long the code may take to end after `Suspended`, before its task is cancelled."""
-_NOT_THE_WORKFLOWS: Final = re.compile("/tallystick/|/concurrent/futures/")
-"""Files that a traceback leaves out. The error of a blocking call passes through a future."""
 
 logger = logging.getLogger(__name__)
 
@@ -178,6 +176,7 @@ class Execution:
         self._step_output = StepOutput(stored, self.store, self._agent_log, self._output)
         self.control: Final = WorkflowControl(stored, self.store, self._step_output, self._delays, *parts)
         self._hold = Hold(self.run, stored, self._people, self.waits, *parts[1:], is_strict=self.is_strict)
+        self._cancelled_replay = CancelledReplay(self._scope, self.cancellation, self._hold)
         self._replay.control = self.control
         self._replay.divergence.decide, self._replay.divergence.is_busy = self._hold.decide, self._code.may_continue
         if test:
@@ -339,7 +338,7 @@ class Execution:
             await self._replay.load(earlier)
             await self._hold.load()
         if stored.cancel and stored.has_run_before:
-            self._replay.before_cancel = CancelledReplay(self._scope, self.cancellation, self._hold).check
+            self._replay.before_cancel = self._cancelled_replay.check
         if stored.result:  # The run has failed with this, and is retried.
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
             ending = self._replay.notes.named(failure.get("forget", ()))
@@ -374,6 +373,7 @@ class Execution:
             self.suspension.raise_if_lost(error)
             if self.cancellation.is_delivered and is_cancel(error):
                 if self._stored.has_run_before:
+                    self._cancelled_replay.warn_of_error(error)
                     with self.suspension.reaching_store():
                         await self._replay.divergence.warn_of_unasked(scope, is_cancelled=True)
                 return workflow_pb2.RUN_STATUS_CANCELLED, None
@@ -530,12 +530,6 @@ class Execution:
                     await self.tell_node(deadline_unix_ms=self._stored.deadline_unix_ms)
                 await self.waits.sleep_until(self._stored.deadline_unix_ms)
                 await self.store.write(lambda stub: stub.CancelRun, request)
-
-
-def own_frames(error: BaseException) -> list[traceback.FrameSummary]:
-    """Return the part of an error's traceback that is in the workflow's code."""
-    frames = traceback.extract_tb(error.__traceback__)
-    return [frame for frame in frames if not _NOT_THE_WORKFLOWS.search(frame.filename.replace("\\", "/"))]
 
 
 def current_execution() -> Execution | None:

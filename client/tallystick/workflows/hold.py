@@ -159,6 +159,8 @@ class Hold:
                 f"cleanup of its stored effects. Deploy the earlier code again{keep}. With `{command} repeat`, the run "
                 "is cancelled at that call, which isn't made"
             )
+            if problem and not passed:
+                text += f". The replay has raised {problem}"
         answers: list[JSON] = ["keep", "repeat"] if passed else ["repeat"]
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
         if len(passed) > 1:

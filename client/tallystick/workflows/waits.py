@@ -17,7 +17,7 @@ from tallystick._model.json import JSON
 from tallystick.errors import Invalid, NotFound
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.contestants import Received, record_received, take_turn
-from tallystick.runs.identity import NOTE, call_name
+from tallystick.runs.identity import ASK, LIMIT, NOTE, call_name
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.notes import ASKED, UNSEEN, WAIT
 from tallystick.runs.questions import Question, Questions, check_answer, id_in_use
@@ -40,6 +40,7 @@ _Came: TypeAlias = Callable[[], Awaitable[int]] | None
 RECEIVE: Final = "agent.receive"
 SLEEP: Final = "agent.sleep"
 WAIT_FOR: Final = "agent.wait_for"
+WAITS: Final = frozenset({RECEIVE, SLEEP, WAIT_FOR, "run.result", "agent.results", LIMIT, ASK})
 
 _LONGEST_NAP_S: Final = 60.0
 """A sleep looks at cluster time again after this long, since the worker's clock may drift."""

@@ -138,3 +138,93 @@ async def test_the_check_looks_inside_an_added_limit(cluster, client):
     assert (await checked(client)).is_unchanged
     code.prompt = "other"
     assert repeated(await checked(client)) == ["pay"]
+
+
+def failing(cleanup=lambda _: note("released old")):
+    async def body(agent):
+        try:
+            await pay(7, "old")
+            if code.prompt == "new":
+                raise KeyError("cost")
+            await agent.receive()
+        finally:
+            await cleanup(agent)
+
+    return body
+
+
+async def limited_cleanup(agent):
+    async with agent.limit(ONE):
+        await note("released old")
+
+
+def parallel_cleanup(_):
+    return asyncio.gather(note("released old"))
+
+
+@pytest.mark.parametrize("body", [failing(), failing(limited_cleanup)])
+@simulated()
+async def test_a_new_error_holds_the_run_before_its_cleanup(cluster, client, body):
+    run = await cancelled_after_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        assert "KeyError" in (await is_held(run)).detail
+        code.prompt = "old"
+        await cluster.sleep(HOLD_S)
+        await has_cleaned_up(run)
+
+
+@pytest.mark.parametrize(
+    ("body", "strict"), [(failing(), False), (failing(), True), (failing(parallel_cleanup), False)]
+)
+@simulated()
+async def test_a_cleanup_that_a_new_error_has_cost_leaves_a_warning(cluster, client, body, strict):
+    run = await cancelled_after_deploy(client, body)
+    async with client.worker(deployed, strict=strict):
+        if strict:
+            await is_held(run)
+            await run.resolve("repeat")
+        await has_status(run, "cancelled")
+    (warning,) = (await run.info()).warnings
+    assert "KeyError" in warning
+    assert happened == []
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize("body", [failing(), failing(limited_cleanup), failing(parallel_cleanup)])
+@simulated()
+async def test_a_cleanup_hides_no_error_from_the_check(cluster, client, body, is_cancelled):
+    run = await waiting(client, body)
+    if is_cancelled:
+        await run.cancel()
+    assert (await checked(client)).is_unchanged
+    code.prompt = "new"
+    assert f"KeyError at {__file__}" in (await checked(client)).problem
+
+
+@tallystick.step
+async def endless():
+    await asyncio.Future()
+
+
+@pytest.mark.parametrize("fallback", [lambda agent: agent.receive(), lambda _: endless()])
+@simulated()
+async def test_unchanged_code_gets_its_cancel_while_it_handles_an_error(cluster, client, fallback):
+    async def body(agent):
+        try:
+            int(await pay(7, "old"))
+        except ValueError:
+            await fallback(agent)
+        finally:
+            await note("released old")
+
+    code.body = body
+    async with client.worker(deployed):
+        run = await client.agent("a").start(deployed)
+        await cluster.sleep(5)
+    assert (await checked(client)).is_unchanged
+    await run.cancel()
+    assert (await checked(client)).is_unchanged
+    async with client.worker(deployed, strict=True):
+        await has_status(run, "cancelled")
+    assert happened == ["released old"]
+    assert "ValueError" not in str((await run.info()).warnings)

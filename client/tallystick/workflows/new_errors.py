@@ -1,0 +1,82 @@
+"""Notices an error that changed code raises in a replay, although a call in an `except` or `finally` block hides it.
+
+An execution notes each call that it makes while handling an error of the code itself. So if a replay comes to such a
+call and finds no trace of it, no earlier execution has gone that way. Waits don't count, since 0.3.0 left no such note.
+"""
+
+from __future__ import annotations
+
+import re
+import traceback
+from typing import Final
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.identity import LIMIT
+from tallystick.runs.notes import CANCELLED
+from tallystick.runs.replay import Call
+from tallystick.runs.scope import Scope
+from tallystick.workflows.waits import WAITS
+
+_NOT_THE_WORKFLOWS: Final = re.compile("/tallystick/|/concurrent/futures/")
+"""Files that a traceback leaves out. The error of a blocking call passes through a future."""
+
+
+class NewErrors:
+    """Looks for such an error in one replay. `scope` is that of its code."""
+
+    def __init__(self, scope: Scope) -> None:
+        self._scope = scope
+        self._found = ""
+        self._has_new_call = False
+
+    def at(self, call: Call) -> str:
+        """Describe the error that has led to a new call, or return ""."""
+        if not _is_new(call):
+            return ""
+        self._has_new_call |= not (call.label == LIMIT or call.is_limited)  # Those may have waited for a permit.
+        found = _own_error(self._scope, call.caller.handling)
+        self._found = self._found or found
+        return found
+
+    def behind(self, stop: BaseException | None) -> str:
+        """Describe the error, given the cancel or suspension that has ended the code; or return "".
+
+        A call in another task, as under `gather`, doesn't see the error. It then shows as the context of the stop.
+        """
+        if self._found or stop is None or not self._has_new_call:
+            return self._found
+        stops = [each for each in self._scope.failures.chain(stop) if not isinstance(each, Exception)]
+        return _own_error(self._scope, stops[-1].__context__) if stops else ""
+
+
+def note_if_in_handler(call: Call) -> None:
+    """Remember a call that is made because of an error of the code itself."""
+    scope = call.caller.scope
+    if _own_error(scope, call.caller.handling) and _is_new(call):
+        scope.run.replay.notes.add(CANCELLED, _key(call), {})
+
+
+def own_frames(error: BaseException) -> list[traceback.FrameSummary]:
+    """Return the part of an error's traceback that is in the workflow's code."""
+    frames = traceback.extract_tb(error.__traceback__)
+    return [frame for frame in frames if not _NOT_THE_WORKFLOWS.search(frame.filename.replace("\\", "/"))]
+
+
+def described(error: BaseException) -> str:
+    """Return the class and the place of an error. Its text may have secrets."""
+    return type(error).__name__ + "".join(f" at {each.filename}:{each.lineno}" for each in own_frames(error)[-1:])
+
+
+def _own_error(scope: Scope, error: BaseException | None) -> str:
+    return described(error) if isinstance(error, Exception) and not scope.failures.is_of_calls(error) else ""
+
+
+def _is_new(call: Call) -> bool:
+    scope = call.caller.scope
+    if call.has_outcome or scope.inside or (call.label in WAITS and call.label != LIMIT):
+        return False
+    return not (scope.run.replay.stored.get(call.name) or scope.run.replay.notes.get(CANCELLED, _key(call)))
+
+
+def _key(call: Call) -> str:
+    return digest_of(["in handler", call.key])
