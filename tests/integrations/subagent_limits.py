@@ -95,10 +95,14 @@ class SubagentLimits:
         assert held == [1] * 4
 
     def test_the_child_of_a_subagents_tool_gets_the_permit(self):
+        results = []
+
         async def work():
-            await (await tallystick.current_run().client.agent("child").start(limited_child)).result()
+            child = await tallystick.current_run().client.agent("child").start(limited_child)
+            results.append(await child.result())
 
         self._run(work, ONE, texts=("both", "twice"), runs=1)
+        assert len(results) == 4
 
     def test_a_deadlock_in_a_subagents_tool_fails_the_run(self):
         with pytest.raises(Exception, match="would wait forever"):
