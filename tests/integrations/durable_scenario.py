@@ -211,6 +211,104 @@ class DurableScenario:
 
         simulate(scenario)
 
+    @pytest.mark.long
+    def test_a_chat_of_races_needs_no_keys_and_survives_a_kill(self):
+        turn = self.turn.function
+
+        @tallystick.workflow(strict=True)
+        async def stoppable(agent):
+            ends = [await agent.first(turn=turn(agent, text), stop=agent.receive()) for text in ("hi", "buy", "twice")]
+            return [*(name for name, _ in ends), await turn(agent, "bye")]
+
+        async def stop(client, run):
+            while (status := await run.status()) != "waiting" and not status.has_ended:  # noqa: ASYNC110
+                await asyncio.sleep(2)
+            await client.agent("ann").send("stop")
+            return await run.result()
+
+        async def scenario(cluster, client, writes):
+            ended = asyncio.create_task(stop(client, run := await client.agent("ann").start(stoppable)))
+            async with _mortal_worker(cluster, stoppable, writes) as death:
+                await asyncio.wait([death, ended], return_when=asyncio.FIRST_COMPLETED)
+            async with client.worker(stoppable):
+                assert await ended == ["turn", "stop", "turn", "done: bye"], writes
+            expected = ["hi", "buy", "booked 9", "booked 9", "twice", "booked 3", "booked 4", "bye"]
+            assert [each.text for each in await self.conversation(client, "ann") if each.text in expected] == expected
+            assert (list(world.bank.values()), (await run.info()).warnings) == ([9, 9, 3, 4], ()), writes
+            return death.done()
+
+        assert next(writes for writes in itertools.count(1, 2 * _PARTS) if not simulate(scenario, writes)) > 1
+
+    @pytest.mark.slow
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("delays_s", [(0, 1000), (1000, 0)], ids=["skips its turn", "gets further"])
+    def test_later_turns_keep_their_results_if_a_replayed_loser(self, delays_s):
+        turn = self.turn.function
+
+        async def loser(agent):
+            if delay_s := delays_s[bool(world.bank)]:
+                await asyncio.sleep(delay_s)
+            await turn(agent, "hi")
+
+        @tallystick.workflow(strict=True)
+        async def uneven(agent):
+            await agent.first(turn=loser(agent), late=agent.sleep(0.5))
+            answer = await turn(agent, "twice")
+            await agent.sleep(30)
+            return [answer, await turn(agent, "hi")]
+
+        async def scenario(cluster, client):
+            async with client.worker(uneven):
+                assert await (await client.agent("ann").start(uneven)).result() == ["done: twice", "done: hi"]
+            assert list(world.bank.values()) == [3, 4]
+
+        simulate(scenario)
+
+    @pytest.mark.long
+    def test_a_stop_while_a_turn_is_saved_leaves_the_next_turn_intact(self):
+        turn = self.turn.function
+
+        async def stop(text, delay_ms):
+            while (text, len(SCRIPTS.get(text, ()))) not in world.finished:  # noqa: ASYNC110
+                await asyncio.sleep(0.002)
+            await asyncio.sleep(delay_ms / 1000)
+
+        @tallystick.workflow(strict=True)
+        async def just_stopped(agent, delay_ms):
+            ends = [await agent.first(turn=turn(agent, text), stop=stop(text, delay_ms)) for text in ("hi", "fail")]
+            await turn(agent, "hello")
+            await agent.sleep(10)
+            await turn(agent, "bye")
+            return "stop" in dict(ends)
+
+        async def scenario(cluster, client, delay_ms):
+            world.is_down = False
+            async with client.worker(just_stopped):
+                was_stopped = await (await client.agent("ann").start(just_stopped, delay_ms)).result()
+            texts, expected = await self.conversation(client, "ann"), ["fail", "booked 2", "hello", "bye"]
+            assert [each.text for each in texts if each.text in expected] == expected, delay_ms
+            return was_stopped
+
+        assert next(delay_ms for delay_ms in itertools.count(0, 4) if not simulate(scenario, delay_ms))
+
+    @pytest.mark.long
+    def test_turns_in_two_contestants_of_one_race_need_keys(self):
+        async def later(agent, delay_s):
+            await asyncio.sleep(delay_s)
+            await self.turn.function(agent, "hi")
+            await asyncio.sleep(100)
+
+        @tallystick.workflow(strict=True)
+        async def rivals(agent):
+            await agent.first(one=later(agent, 0), other=later(agent, 10))
+
+        async def scenario(cluster, client):
+            async with client.worker(rivals):
+                with pytest.raises(tallystick.Invalid, match="in several tasks"):
+                    await (await client.agent("ann").start(rivals)).result()
+
+        simulate(scenario)
+
     @pytest.mark.slow
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("later", [[], ["hello"]])

@@ -34,6 +34,8 @@ from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, 
 from tallystick.integrations._late_results import call_blocking
 from tallystick.integrations._loop_changes import APPROVAL, ToolCalls, call_checked, check_replaced_steps
 from tallystick.integrations._loop_ends import LoopEnd
+from tallystick.integrations._loop_races import contestants_of, take_count
+from tallystick.runs.contestants import Contestant, contestants_in
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.http_errors import is_rejection
 from tallystick.runs.identity import call_digest, call_name
@@ -297,17 +299,22 @@ class Loop:
 class _Series:
     """The loops of one agent in a scope that have no key. A note has the digests of what each one was given."""
 
-    def __init__(self, scope: Scope, name: str, task: object) -> None:
-        self._name, self._task = name, ref(task)
+    def __init__(self, scope: Scope, name: str) -> None:
+        self._name = name
+        self._tasks: dict[str, ref[object]] = {}
         self._stored: list[dict[str, str]] = []
         while note := scope.run.replay.notes.get(BEGUN, digest_of([scope.id, name, len(self._stored) + 1])):
             self._stored.append(note.value["given"])
         self._unmatched = Counter(digest for each in self._stored for digest in each.values())
 
-    def is_in_other_task(self, scope: Scope, task: object) -> bool:
-        """Return whether the next loop isn't in the task of the first one."""
-        is_in_hook = any(cast("Loop", each).scope is scope for each in FRAMEWORK_LOOPS.get())
-        return task is not self._task() and not is_in_hook  # The frameworks make tasks for their hooks and guardrails.
+    def is_in_other_task(self, task: object, contestants: tuple[Contestant, ...]) -> bool:
+        """Return whether a loop isn't in the task of the first one. One contestant of a race counts as its caller."""
+        tasks = {"": contestants[-1].caller if contestants else task, **{each.race: each.task for each in contestants}}
+        return any(self._tasks.setdefault(race, ref(own))() is not own for race, own in tasks.items())
+
+    def skip(self, first: int, end: int) -> None:
+        """Stop expecting the loops from one count up to another."""
+        self._unmatched.subtract(digest for each in self._stored[first - 1 : end - 1] for digest in each.values())
 
     def has_moved(self, scope: Scope, count: int, topic: str, digest: str) -> bool:
         """Take one thing that a loop was given, and return whether an earlier execution gave it to another loop."""
@@ -330,6 +337,7 @@ def open_loop(
     *,
     task: object = None,
     prompt: object = None,
+    kind: str = "",
     options: LoopOptions | None = None,
 ) -> Iterator[Loop]:
     """Let the block be the next loop of the agent with this name, in the current run or step.
@@ -337,6 +345,7 @@ def open_loop(
     Args:
         how: shows in errors how the adapter takes a key.
         task: the one that runs the agent. With it, loops without a key must keep to one task and to their order.
+        kind: identifies the loop instead of its name, so that all agents of this kind are counted together.
         options: those that its subagents inherit.
 
     Raises:
@@ -345,7 +354,8 @@ def open_loop(
     scope, key = _scope(), "" if key is None else str(key)
     if asyncio.get_running_loop() is not scope.run.loop:
         raise Invalid(f"agent {name!r} is durable only in async code. Await it in a workflow that is an `async def`")
-    digest = digest_of(["loop", name, key])
+    kind = kind or name
+    digest = digest_of(["loop", kind, key])
 
     def refusal(problem: str) -> Invalid:
         return Invalid(
@@ -355,21 +365,26 @@ def open_loop(
         )
 
     def check_order(topic: str, details: object = None) -> None:
-        if series and series.has_moved(scope, count, topic, digest_of([topic, repr(prompt), repr(details)])):
+        if series and count and series.has_moved(scope, count, topic, digest_of([topic, repr(prompt), repr(details)])):
             raise refusal("in another order than before (a run that is already stored must stay without a key)")
 
     if (overlaps := (scope, digest) in _open_loops) or (scope.asked_done and not key):
         raise refusal("twice at the same time" if overlaps else "after a call of done()")
-    count, series = scope.counts.next(digest), None
+    around = cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get())
+    is_in_hook = any(each.scope is scope for each in around)  # The frameworks make tasks for hooks and guardrails.
+    contestants = contestants_in(scope) if is_in_hook else contestants_of(scope, task)
+    first = scope.counts.lowest_free(digest)
+    count, series = take_count(scope, digest, contestants), None
     if task and not key:
         known = _series.setdefault(scope, {})
-        series = known[name] = known.get(name) or _Series(scope, name, task)
-        if series.is_in_other_task(scope, task):
+        series = known[kind] = known.get(kind) or _Series(scope, kind)
+        series.skip(first, count or scope.counts.lowest_free(digest))
+        if count and series.is_in_other_task(task, contestants) and not is_in_hook:
             raise refusal("in several tasks")
     check_order("prompt")
-    around, own_end = cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get()), LoopEnd(scope)
+    own_end = LoopEnd(scope)
     end = next((each.end for each in around if each.scope is scope), own_end)  # A guardrail's loop ends with its agent.
-    loop = Loop(name, [name, key, count], scope, partial(check_order, "details"), end, options)
+    loop = Loop(name, [kind, key, count], scope, partial(check_order, "details"), end, options)
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))
     FRAMEWORK_LOOPS.set((*around, loop))

@@ -87,12 +87,15 @@ class Contestant:
     """Runs one coroutine as a task.
 
     Args:
+        race: the digest of the name of the call that has begun its race.
         rivals: the contestants of its race, to which it adds itself.
         to_replay: if the race is open, the calls that were stored since it began, the newest first. All share it.
         earlier: its `calls` as they were stored with the winner; None if the race is open.
         is_continued: an earlier execution has begun the race and left it open.
 
     Attributes:
+        caller: the task that awaits its race.
+        has_lost: an earlier execution has stored another winner.
         calls: by their keys.
         is_past_replay: set when it has ended, or makes a call that has no stored outcome.
         waiting_calls: the number of its calls that wait for the rivals to catch up.
@@ -103,6 +106,7 @@ class Contestant:
     def __init__(
         self,
         scope: Scope,
+        race: str,
         coroutine: Coroutine[Any, Any, Any],
         rivals: list[Contestant],
         to_replay: list[StoredCall],
@@ -112,12 +116,15 @@ class Contestant:
         is_continued: bool,
     ) -> None:
         self.scope: Final = scope
+        self.race: Final = race
+        self.caller: Final = asyncio.current_task()
+        self.has_lost: Final = has_lost
         self.calls: Final[dict[str, MadeCall]] = {}
         self.is_past_replay: Final = asyncio.Event()
         self.is_stopped = False
         self.waiting_calls = 0
         self.received: Received | None = None
-        self._rivals, self._to_replay, self._has_lost = rivals, to_replay, has_lost
+        self._rivals, self._to_replay = rivals, to_replay
         self._earlier = {key: MadeCall(*call) for key, call in (earlier or {}).items()}
         self._to_reach = set(self._earlier)
         self._counts: dict[str, deque[int]] = defaultdict(deque)
@@ -279,7 +286,7 @@ class Contestant:
                 self.scope.record_call(call.name)
 
     async def _hold(self, key: str) -> None:
-        if self._has_lost and not self.is_stopped:
+        if self.has_lost and not self.is_stopped:
             self._reach(key)
             if asyncio.current_task() is self.task:
                 self._goes_no_further()

@@ -78,12 +78,12 @@ class _Race:
         self._winner: str | None = note.value["winner"] if note else None
         self._had_effect: list[str] = note.value.get("had_effect", []) if note else []
         self._outer = contestants_in(scope)
-        rivals: list[Contestant] = []
+        rivals, is_continued = list[Contestant](), has_begun and not note
         self._contestants: dict[str, Contestant] = {}
         for name, coroutine in coroutines.items():
             earlier, has_lost = note.value["calls"][name] if note else None, self._winner not in (None, name)
             self._contestants[name] = each = Contestant(
-                scope, coroutine, rivals, to_replay, earlier, has_lost=has_lost, is_continued=has_begun and not note
+                scope, key, coroutine, rivals, to_replay, earlier, has_lost=has_lost, is_continued=is_continued
             )
             each.task.add_done_callback(partial(self._ended, name))
 

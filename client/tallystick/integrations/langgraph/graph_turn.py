@@ -137,10 +137,9 @@ async def run_graph(
     default: RunnableConfig = {"configurable": {"thread_id": agent.name if key is None else f"{agent.name}/{key}"}}
     thread_id = str(merge_configs(default, graph.config, config)["configurable"]["thread_id"])
     options = LoopOptions(model_calls, tool_calls, price).inheriting()
+    task, prompt = asyncio.current_task(), content_digest(input)
     # Under its own name, a renamed graph would begin its turn again.
-    with open_loop(
-        "LangGraph", key, task=asyncio.current_task(), prompt=content_digest(input), options=options
-    ) as loop:
+    with open_loop(graph.get_name(), key, task=task, prompt=prompt, kind="LangGraph", options=options) as loop:
         loop.check_order([thread_id, sorted(graph.nodes), outline(context)])
         return await _Turn(scope, loop, graph, saver, options, config, context).run(thread_id, input)
 

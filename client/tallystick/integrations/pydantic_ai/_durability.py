@@ -45,6 +45,7 @@ from tallystick.integrations._late_results import as_job
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._turns import MESSAGES_TO_SAVE
+from tallystick.runs.contestants import contestants_in
 from tallystick.runs.current import CURRENT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final
@@ -153,6 +154,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         if (scope := CURRENT.get()) is None or not scope.run.workflow:
             return None
         name = f"{kind} {scope.run.name} {scope.inside} {self.name}"
+        name += "".join(each.race for each in contestants_in(scope))  # A replayed loser may not take its count.
         return durable.conversation_id_from_run_id(f"{name} {scope.counts.next(name)}")
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:

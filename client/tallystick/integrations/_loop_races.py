@@ -1,0 +1,38 @@
+"""Count loops across races. A replay may cancel a loser just before or just after the start of its loop.
+
+The race isn't part of a loop's identity, so that a deploy can add a deadline to a turn that has begun.
+"""
+
+from __future__ import annotations
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.contestants import Contestant, contestants_in
+from tallystick.runs.notes import BEGUN
+from tallystick.runs.scope import Scope
+
+
+def contestants_of(scope: Scope, task: object) -> tuple[Contestant, ...]:
+    """Return the contestant that this task runs, then the one that awaits its race, and so on."""
+    found = []
+    for each in contestants_in(scope):
+        if each.task is task:
+            found.append(each)
+            task = each.caller
+    return tuple(found)
+
+
+def take_count(scope: Scope, digest: str, contestants: tuple[Contestant, ...]) -> int:
+    """Return the count of the next loop, or 0 if its loser hadn't come so far before, and so can make no call."""
+    notes, running = scope.run.replay.notes, [each for each in contestants if not each.is_stopped]
+    races = [each.race for each in running]
+    while True:
+        note = notes.get(BEGUN, key := digest_of(["races", scope.id, digest, scope.counts.lowest_free(digest)]))
+        stored = note.value["races"] if note else []
+        if not any(each in scope.asked and each not in races for each in stored):
+            break
+        scope.counts.next(digest)  # Its race has ended without it this time.
+    if any(each.has_lost and each.race not in stored for each in running):
+        return 0
+    if races != stored:
+        notes.replace(BEGUN, key, {"races": races})
+    return scope.counts.next(digest)
