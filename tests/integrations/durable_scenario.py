@@ -458,6 +458,9 @@ class DurableScenario:
             async with client.worker(self.turn):
                 run = await client.agent("ann").start(self.turn, "fail")
                 await has_status(run, "failed")
+                is_saved = Message("tool", "booked 2") in await self.conversation(client, "ann")
+                warnings = (await run.info()).warnings
+                assert ["has failed after it had asked for pay" in each for each in warnings] == [True] * (not is_saved)
                 world.is_down = False
                 if is_older:
                     assert await self._say(client, "hello") == "done: hello"
@@ -466,6 +469,7 @@ class DurableScenario:
                 assert result == "done: fail" or (is_older and isinstance(result, tallystick.Conflict))
                 assert await self._say(client, "bye") == "done: bye"
             assert [world.begun[key] for key in world.bank] == [1]
+            assert not (await run.info()).warnings
             said = [each.text for each in await self.conversation(client, "ann") if each.role == "user"]
             assert sorted(said) == ["bye", "fail", "hello"][: 2 + is_older]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, fields, is_dataclass, replace
@@ -245,16 +245,23 @@ class Loop:
 
     def warn_if_cancelled_after_tools(self, remedy: str) -> None:
         """Call this for a turn that no conversation gets, since the next one doesn't know what it has paid."""
-        if self.scope and is_cancelled(self.scope):
-            replay, key = self.scope.run.replay, digest_of([self.scope.id, self.id])
-            tools = sorted(each.removeprefix("tool/") for each in self._labels if each.startswith("tool/"))
-            if tools:
-                warning = (
-                    f"agent {self.name!r} was cancelled after it had asked for {', '.join(tools)}. No conversation has "
-                    f"that turn, so the model may ask again later. {remedy}, or give the effect a step with once_per"
-                )
-                warn_once(warning)
-                replay.notes.add_warning(key, warning)
+        if is_cancelled(self.scope):
+            self.warn_of_lost_turn(f"agent {self.name!r} was cancelled", self._labels, remedy)
+
+    def warn_if_failed_after_tools(self) -> None:
+        """Do the same for a failed turn. It isn't saved, since a result that a model refuses would fail each turn."""
+        self.warn_of_lost_turn(f"agent {self.name!r} has failed", self._labels, "Let the run fail and retry it")
+
+    def warn_of_lost_turn(self, what: str, labels: Iterable[str], remedy: str) -> None:
+        """Warn if there are tools among the labels. The run keeps that warning unless a retry finishes the loop."""
+        tools = sorted({each.removeprefix("tool/") for each in labels if each.startswith("tool/")})
+        if self.scope and tools:
+            warning = (
+                f"{what} after it had asked for {', '.join(tools)}. No conversation has that turn, so the model may "
+                f"ask again later. {remedy}, or give the effect a step with once_per"
+            )
+            warn_once(warning)
+            self.scope.run.replay.notes.add_warning(digest_of([self.scope.id, self.id]), warning)
 
     def has_begun(self, label: str, place: JSON) -> bool:
         """Return whether an earlier execution has stored this call, with or without its result."""
@@ -395,6 +402,7 @@ def open_loop(
         raise
     else:
         own_end.close(None)
+        scope.run.replay.notes.withdraw_warning(digest_of([scope.id, loop.id]))
     finally:
         _open_loops.remove((scope, digest))
         FRAMEWORK_LOOPS.set(around)  # A token would be refused if the garbage collector closes the coroutine.

@@ -351,8 +351,12 @@ class WorkflowStore:
         steps, prefix = self.calls.client.agent(run.agent).steps, f"{steps_name(run.token)}:{NOTE}{DIVERGED}:"
         if not (run.started_unix_ms and (await steps.first_completed(prefix))):
             return ()
-        notes = [step.result async for step in steps.list(prefix=prefix, results=True)]
-        return tuple({str(note["warning"]): None for note in notes if isinstance(note, dict) and "warning" in note})
+        listed = steps.list(prefix=prefix, results=True)
+        notes: dict[str, Any] = {step.name: step.result async for step in listed if isinstance(step.result, dict)}
+        gone = {name for note in notes.values() for name in note.get("names", ())}
+        return tuple(
+            {str(note["warning"]): None for name, note in notes.items() if "warning" in note and name not in gone}
+        )
 
     async def runs(
         self,

@@ -128,13 +128,15 @@ async def _run(
             elif copies.tool_items and check_cut_turn(copies.loop.scope):
                 await session.store(copies.tool_items)
             raise
-        except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered):
-            await copies.loop.withdraw_text(only_last=False)
-            raise
-        except agents.ModelBehaviorError as error:
-            copies.loop.tool_calls.check_reached()
-            await copies.loop.withdraw_text(only_last=True)
-            await copies.loop.reject(error)
+        except Exception as error:
+            if session is not None:
+                copies.loop.warn_if_failed_after_tools()
+            if isinstance(error, agents.InputGuardrailTripwireTriggered | agents.OutputGuardrailTripwireTriggered):
+                await copies.loop.withdraw_text(only_last=False)
+            elif isinstance(error, agents.ModelBehaviorError):
+                copies.loop.tool_calls.check_reached()
+                await copies.loop.withdraw_text(only_last=True)
+                await copies.loop.reject(error)
             raise
         return result
 

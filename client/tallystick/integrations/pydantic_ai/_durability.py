@@ -176,7 +176,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         how, options = f'metadata={{"{_KEY}": ...}}', self._loop_options.inheriting()
         with open_loop(self.name, key, how, task=_CALLER.get(), prompt=ctx.prompt, options=options) as loop:
             _RUNNING.set(running := _AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
-            counted = RunUsage(requests=ctx.usage.requests)
+            counted, has_history = RunUsage(requests=ctx.usage.requests), bool(ctx.messages)
             try:
                 with _loops.tallying(ctx.usage, counted.incr):
                     result = await super().wrap_run(ctx, handler=handler)
@@ -186,11 +186,14 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                 else:
                     await _add_late_results(running)
                 raise
-            except UnexpectedModelBehavior as error:
-                await loop.withdraw_text(only_last=True)
-                await loop.reject(
-                    error, lambda stored: stored and stored["kind"] in ("model_retry", "validation_error")
-                )
+            except Exception as error:
+                if has_history or any(each.run_id == ctx.run_id for each in MESSAGES_TO_SAVE.get()()):
+                    loop.warn_if_failed_after_tools()
+                if isinstance(error, UnexpectedModelBehavior):
+                    await loop.withdraw_text(only_last=True)
+                    await loop.reject(
+                        error, lambda stored: stored and stored["kind"] in ("model_retry", "validation_error")
+                    )
                 raise
             finally:
                 _RUNNING.set(around)
