@@ -40,6 +40,7 @@ from tallystick.integrations._loops import (
     LoopOptions,
     Price,
     StepOptions,
+    is_cancelled,
     open_loop,
     outline,
 )
@@ -48,6 +49,7 @@ from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_approvals import check_approvals
+from tallystick.integrations.langgraph.graph_inner_tools import InnerTools
 from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, Shape, change_at, due_nodes, shape_of
 from tallystick.integrations.langgraph.graph_tasks import (
     GraphTasks,
@@ -73,6 +75,7 @@ from tallystick.workflows.execution import Execution, execution_of
 _TURN: Final = "tallystick_turn"
 _OWNER: Final = "tallystick_owner"
 _FINISHED: Final = "tallystick_finished"
+_NOT_MADE: Final = "The turn ended before this call was approved, so it has not been made."
 _TIMES_ASKED: Final = 3
 _RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
 """The counts for `run_limit` in LangChain's middleware. LangGraph would forget them at each retry or question."""
@@ -253,7 +256,13 @@ class _Turn:
             notes.withdraw([kept])
         elif own != stored and not (kept and kept.value["stored"] == stored):
             notes.replace(KEPT, key, {"stored": stored, "outer": [each.id for each in scope.chain[1:]]})
-        return await self._loop.call(label, place, body, ONE_ATTEMPT, may_suspend=True, only_asks=only_asks)
+        try:
+            return await self._loop.call(label, place, body, ONE_ATTEMPT, may_suspend=True, only_asks=only_asks)
+        except asyncio.CancelledError:
+            if is_cancelled(scope):
+                what, tools = f"a subagent of {self._loop.name!r} was cancelled", InnerTools(notes, self._name).labels()
+                self._loop.warn_of_lost_turn(what, tools, "Give such tools to the main agent")
+            raise
 
     async def _owner_of(self, thread_id: str, metadata: Mapping[str, object]) -> str:
         """If the thread is named after the agent, mark it and return an id that lasts until the agent is deleted."""
@@ -501,9 +510,12 @@ class _Turn:
             return given
         found = await self._saver.aget_tuple(newest.config)
         ended = [id_ for _, channel, id_ in (found and found.pending_writes) or () if channel == _FINISHED]
+        # LangChain's middleware asks before any tool starts. Other nodes may interrupt after an effect.
+        is_unapproved = all(each.interrupts and each.name.endswith(".after_model") for each in newest.tasks)
+        missing = partial(_missing_results, ended=ended, text=_NOT_MADE if is_unapproved else NO_RESULT)
         for name, messages in (await self._state(self._start)).values.items():  # This lacks the results of its tasks.
             is_added_to = isinstance(messages, list) and not isinstance(self._graph.channels[name], LastValue)
-            if is_added_to and (results := _missing_results(messages, newest.values[name][len(messages) :], ended)):
+            if is_added_to and (results := missing(messages, newest.values[name][len(messages) :])):
                 own = dict(given).get(name, [])
                 given = {**dict(given), name: results + (own if isinstance(own, list) else [own])}
         return given
@@ -541,7 +553,7 @@ def _value_of_turn(turn: Callable[[], str]) -> LastValue[Any]:
     return OfTurn(object)
 
 
-def _missing_results(messages: list[Any], pending: list[Any], ended: list[str]) -> list[ToolMessage]:
+def _missing_results(messages: list[Any], pending: list[Any], ended: list[str], text: str) -> list[ToolMessage]:
     """Return a result for each open call of the last reply: the one that its tool has stored, or else what is known."""
     answered = [*itertools.takewhile(lambda each: isinstance(each, ToolMessage), reversed(messages))]
     reply = messages[-len(answered) - 1] if len(answered) < len(messages) else None
@@ -550,7 +562,7 @@ def _missing_results(messages: list[Any], pending: list[Any], ended: list[str]) 
     calls.subtract(each.tool_call_id for each in answered + results)
     finished = calls & Counter(ended)
     results += [ToolMessage(UNRELEASED, tool_call_id=id_) for id_ in finished.elements()]
-    return results + [ToolMessage(NO_RESULT, tool_call_id=id_, status="error") for id_ in (calls - finished).elements()]
+    return results + [ToolMessage(text, tool_call_id=id_, status="error") for id_ in (calls - finished).elements()]
 
 
 def _breakpoint_error() -> Invalid:

@@ -1,0 +1,48 @@
+"""What the run and the next turn learn about a turn of a graph that was cancelled."""
+
+import pytest
+
+from tallystick.integrations.langgraph import TallystickSaver
+from tests.integrations.durable_scenario import pay, refund, simulate
+from tests.integrations.langgraph.graphs import thread
+from tests.integrations.langgraph.test_run_graph import Model, chat, deploy
+from tests.simulated.workflows.harness import has_status
+
+pytestmark = pytest.mark.slow
+
+
+def bot(pay=pay):
+    agents, middleware = map(pytest.importorskip, ["langchain.agents", "langchain.agents.middleware"])
+    approvals = middleware.HumanInTheLoopMiddleware({"refund": True})
+    return agents.create_agent(Model(), [pay, refund], name="bot", middleware=[approvals])
+
+
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize(
+    ("text", "inner_text", "warning", "result"),
+    [
+        ("fail", "buy", True, "may or may not have happened"),
+        ("buy", "twice", False, "has not been made"),
+        ("fail", "wait", True, "may or may not have happened"),
+    ],
+    ids=["at the subagent's approval", "at an approval after the subagent", "in the subagent's tool"],
+)
+def test_a_cancel_says_what_may_have_happened(text, inner_text, warning, result):
+    async def pay(amount: int) -> str:
+        """Let a subagent pay."""
+        return (await bot().ainvoke({"messages": [("user", inner_text)]}))["messages"][-1].text
+
+    async def scenario(cluster, client):
+        async with client.worker(chat):
+            run = await client.agent("ann").start(chat, text)
+            await cluster.sleep(40)
+            await run.cancel()
+            await has_status(run, "cancelled")
+            await (await client.agent("ann").start(chat, "hi")).result()
+        expected = "a subagent of 'bot' was cancelled after it had asked for pay."
+        assert [expected in each for each in (await run.info()).warnings] == [True] * warning
+        state = await graph.copy({"checkpointer": TallystickSaver(client)}).aget_state(thread("ann"))
+        assert result in state.values["messages"][-3].text
+
+    deploy(graph := bot(pay))
+    simulate(scenario)
