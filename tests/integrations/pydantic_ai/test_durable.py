@@ -94,7 +94,8 @@ class TestScenario(scenario.DurableScenario):
     turn = staticmethod(turn)
 
     async def conversation(self, client, name):
-        return plain((await TallystickConversationStore(client).load(name)).messages)
+        found = await TallystickConversationStore(client).load(name)
+        return plain(found.messages if found else [])
 
 
 class TestLoop(LoopChecks):
