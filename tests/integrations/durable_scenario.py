@@ -252,7 +252,7 @@ class DurableScenario:
 
         @tallystick.workflow(strict=True)
         async def uneven(agent):
-            await agent.first(turn=loser(agent), late=agent.sleep(0.5, key="deadline"))
+            await agent.first(turn=loser(agent), late=agent.sleep(0.5))
             answer = await turn(agent, "twice")
             await agent.sleep(30)
             return [answer, await turn(agent, "hi")]

@@ -6,19 +6,9 @@ The race isn't part of a loop's identity, so that a deploy can add a deadline to
 from __future__ import annotations
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.contestants import Contestant, contestants_in
+from tallystick.runs.contestants import Contestant
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope
-
-
-def contestants_of(scope: Scope, task: object) -> tuple[Contestant, ...]:
-    """Return the contestant that this task runs, then the one that awaits its race, and so on."""
-    found = []
-    for each in contestants_in(scope):
-        if each.task is task:
-            found.append(each)
-            task = each.caller
-    return tuple(found)
 
 
 def take_count(scope: Scope, digest: str, contestants: tuple[Contestant, ...]) -> int:

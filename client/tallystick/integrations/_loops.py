@@ -34,8 +34,8 @@ from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, 
 from tallystick.integrations._late_results import call_blocking
 from tallystick.integrations._loop_changes import APPROVAL, ToolCalls, call_checked, check_replaced_steps
 from tallystick.integrations._loop_ends import LoopEnd
-from tallystick.integrations._loop_races import contestants_of, take_count
-from tallystick.runs.contestants import Contestant, contestants_in
+from tallystick.integrations._loop_races import take_count
+from tallystick.runs.contestants import Contestant, contestants_in, contestants_of
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.http_errors import is_rejection
 from tallystick.runs.identity import call_digest, call_name

@@ -83,6 +83,16 @@ def contestants_in(scope: Scope) -> tuple[Contestant, ...]:
     return tuple(each for each in _CONTESTANTS.get() if each.scope is scope)
 
 
+def contestants_of(scope: Scope, task: object) -> tuple[Contestant, ...]:
+    """Return the contestant that this task runs, then the one that awaits its race, and so on."""
+    found = []
+    for each in contestants_in(scope):
+        if each.task is task:
+            found.append(each)
+            task = each.caller
+    return tuple(found)
+
+
 class Contestant:
     """Runs one coroutine as a task.
 

@@ -11,6 +11,7 @@ from weakref import WeakSet
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
+from tallystick.runs.contestants import contestants_of
 from tallystick.runs.identity import LIMIT
 from tallystick.runs.races import FIRST
 from tallystick.runs.replay import Call
@@ -237,7 +238,8 @@ class WorkflowControl:
                 others += (waiting := self._code.survey().left_to_chance())
                 if call.is_exclusive and len(self._entering) == 1:
                     asyncio.get_running_loop().call_soon(self._survey_for_blocks, waiting)
-        self._overtake(call.digest, [each for each in others if each is not own])
+        callers = [each.caller for each in contestants_of(call.caller.scope, own)]  # They wait for this task's end.
+        self._overtake(call.digest, [each for each in others if each is not own and each not in callers])
 
     def _survey_for_blocks(self, waited_before: Sequence[object]) -> None:
         """Make the shared survey. It runs before any task that was waiting while those blocks were entered."""
