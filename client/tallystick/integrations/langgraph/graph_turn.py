@@ -247,10 +247,11 @@ class _Turn:
     ) -> Any:
         """Make a later step of the turn. A decision to keep its first step holds for this one too."""
         scope, notes = self._scope, self._scope.run.replay.notes
-        own, stored = (
-            call_name(scope.run.name, label, call_digest(label, inside, {"loop": loop, "place": place}), 1)
-            for inside, loop in ([scope.inside, self._loop.id], self._home)
-        )
+
+        def name_in(inside: str, loop: JSON) -> str:
+            return call_name(scope.run.name, label, call_digest(label, inside, {"loop": loop, "place": place}), 1)
+
+        own, stored = name_in(scope.inside, self._loop.id), name_in(*self._home)
         kept = notes.get(KEPT, key := digest_of(own))
         if own == stored and kept:  # That decision has been withdrawn.
             notes.withdraw([kept])
