@@ -55,6 +55,10 @@ class Auth:
         """Return what callers may see of a record."""
         return record
 
+    def budget_text(self, _workflow: str, /) -> bytes:
+        """Return the budget for a new run, which is empty if its worker decides."""
+        return b""
+
     async def start(self, _request: Request, _agent: str, _run_id: str | None, if_busy: IfBusy, start: Start, /) -> str:
         """Make a start that has been admitted, and return the id of its run."""
         return await start(if_busy)

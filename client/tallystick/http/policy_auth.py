@@ -117,6 +117,10 @@ class PolicyAuth(Auth):
             shown["step"] = digest_of(str(shown["step"]))
         return shown
 
+    def budget_text(self, workflow: str) -> bytes:
+        """Return the budget that the policy gives to a workflow."""
+        return self._policy.budget_texts.get(workflow, b"")
+
     async def start(self, request: Request, agent: str, run_id: str | None, if_busy: IfBusy, start: Start) -> str:
         """Start a run within the user's limit.
 

@@ -62,7 +62,8 @@ async def start_run(
     ref = common_pb2.AgentRef(namespace=store.client.namespace, agent=store.client.agent(agent).name)
 
     async def start(if_busy: IfBusy) -> str:
-        options = start_request(ref, body.workflow, run_id, at, body.timeout_s, if_busy)
+        budget = auth_of(request).budget_text(body.workflow)
+        options = start_request(ref, body.workflow, run_id, at, body.timeout_s, if_busy, budget)
         is_large = len(text) > limits.SMALL_BODY_BYTES
         return await store.start(options, body.args, body.kwargs, _trace_of(request), is_large=is_large)
 

@@ -53,7 +53,7 @@ async def http(client, options):
     async def user(request):
         return request.headers.get("x-user")
 
-    policy = Policy(user=user, agents="chat/{user}/", start={turn: ["text", "language"]}, **options)
+    policy = Policy(user=user, agents="chat/{user}/", **{"start": {turn: ["text", "language"]}} | options)
     async with (
         served(create_app(client, allow=policy)) as url,
         http_client(f"{url}/v1/", headers={"X-User": "ann"}) as made,
@@ -200,6 +200,16 @@ async def test_she_answers_only_her_own_questions_and_never_those_of_tallystick(
         path = f"{CHAT}/questions/{question.id}/answer"
         answer = await http.post(path, json={"value": False}, headers={"Idempotency-Key": "k"})
         assert answer.status_code == (204 if question.id in hers else 403)
+
+
+@pytest.mark.parametrize("options", [{"start": {turn.with_options(budget={"internal_cost": 1}): ["text"]}}])
+async def test_her_runs_get_the_budget_of_the_policy(http, client):
+    async with client.worker(turn):
+        await say(http, "1")
+        run = client.agent(NAME).get_run("1")
+        with pytest.raises(tallystick.RunCancelled):
+            await run.result()
+    assert "budget" in (await run.info()).detail
 
 
 @pytest.mark.parametrize("options", [{"answer": lambda request, question: question.tools == {"move"}}])
