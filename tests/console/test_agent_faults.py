@@ -13,7 +13,7 @@ import tallystick.sync
 from tallystick import ops
 from tallystick.testing import LocalCluster
 from tallystick.testing.ports import FreeAddresses
-from tallystick_node.console.paths import agent_path, overview_path
+from tallystick_node.console.paths import agent_path, overview_path, runs_path
 from tests.console.harness import Console, Tab
 from tests.console.test_actions import begin, button, finish
 from tests.console.test_agent_page import expect_seq, lists_of, log_path, point_of, show
@@ -117,8 +117,8 @@ def test_buttons_of_runs_appear_only_with_their_right(guarded):
     _, admin, tab = guarded
     admin.agent("ann/queue").start("later", at=3600)
     admin.agent("bob/queue").start("later", at=3600)
-    page = tab.open("/")
-    expect(page.get_by_role("region", name="Runs").get_by_role("link")).to_have_text(["ann/queue"])
+    page = tab.open(runs_path("crm"))
+    expect(page.get_by_role("region", name="Matching runs").get_by_role("link")).to_have_text(["ann/queue"])
     rules = admin.access.get()
     try:
         for right, offered in (("read", []), ("send", ["Send a message"]), ("write", ["Send a message", "Cancel run"])):
