@@ -216,7 +216,8 @@ class _DryExecution(Execution):
                 error = None if code.cancelled() else code.exception()
                 if not (isinstance(error, Exception) and (self._was_waiting or await self._unasked())):
                     return ""
-                return f"its replay fails with {described(error)}"
+                why = f" ({error.message})" if isinstance(error, Invalid) else ""  # Other texts may have secrets.
+                return f"its replay fails with {described(error)}{why}"
             if asked != len(self._scope.asked):
                 asked, since_s, quiet_looks = len(self._scope.asked), now_s(), 0
             elif now_s() - since_s >= self._limit_s:

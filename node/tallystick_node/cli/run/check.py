@@ -87,7 +87,8 @@ def _report(connection: Connection, results: Sequence[RunCheck]) -> None:
         raise CliError(
             f"{unsafe} of {len(results)} open runs may repeat an effect or cannot continue with this code",
             ExitCode.REFUSED,
-            "Give the changed step identified_by, or keep the earlier workflow until its runs have ended.",
+            "Keep the earlier workflow until its runs have ended, and give the new one another name. "
+            "If only the arguments of a step change, identified_by makes that safe for later runs.",
         )
     if not connection.as_json:
         click.echo(f"No open run would repeat an effect ({len(results)} checked).")
