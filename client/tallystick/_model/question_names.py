@@ -14,7 +14,7 @@ ANSWERED_SEQ: Final = 2
 """The log of a question has the question, and then the answer."""
 
 YES_AND_NO: Final = "x-yes-and-no"
-"""The keyword in a question's schema that has the answers for which a typed `yes` and `no` stand."""
+"""The keyword in a question's schema that has the answers for which True and False, or `yes` and `no`, stand."""
 
 _PART_CHARS: Final = 8
 _HOLD: Final = re.compile(r"[0-9a-f]{8}\.held\.[0-9a-f]{8}")
@@ -46,5 +46,5 @@ def is_hold(question_id: str) -> bool:
 
 
 def with_yes_and_no(schema: Mapping[str, JSON], *, yes: JSON, no: JSON) -> dict[str, JSON]:
-    """Return a schema for whose question the command line turns `yes` and `no` into these answers."""
+    """Return a schema for whose question True and False stand for these answers."""
     return {**schema, YES_AND_NO: {"yes": yes, "no": no}}

@@ -28,6 +28,7 @@ from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
 from tallystick._model.log import Consistency, Operation, Revision
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
+from tallystick._model.question_names import YES_AND_NO
 from tallystick._model.shaped import text_with_shape, with_stored_shape, without_shape
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import current_revision, watch
@@ -145,6 +146,10 @@ def check_answer(question: Question, answer: object) -> JSON:
     Raises:
         Invalid: it does not fit, or is too large.
     """
+    schema = question.response_schema
+    meant = schema.get(YES_AND_NO) if isinstance(schema, dict) else None
+    if isinstance(answer, bool) and isinstance(meant, dict):
+        answer = meant.get("yes" if answer else "no")  # One button then serves the approvals of all frameworks.
     text = encode_object(without_shape(answer))
     value = decode(text)
     if len(text) > QUESTION_BYTES:

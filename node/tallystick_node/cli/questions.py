@@ -103,8 +103,8 @@ async def _value(client: Client, question_id: str, text: str, agent: str | None)
         schema, is_yes = question.response_schema, _YES_NO.get(text.strip().lower())
         if schema is None:
             return text if is_yes is None else is_yes
-        if is_yes is not None and isinstance(schema, dict) and isinstance(meant := schema.get(YES_AND_NO), dict):
-            return meant.get("yes" if is_yes else "no")
+        if is_yes is not None and isinstance(schema, dict) and YES_AND_NO in schema:
+            return is_yes
         with suppress(ValueError, Invalid):
             return check_answer(question, json.loads(text))
         if is_yes is False and schema == {}:

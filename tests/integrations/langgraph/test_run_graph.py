@@ -20,7 +20,6 @@ from langgraph.types import Send, interrupt
 
 import tallystick
 from tallystick._model.digests import digest_of
-from tallystick._model.question_names import YES_AND_NO
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tests.integrations import durable_scenario as shared
 from tests.integrations.durable_scenario import Message, shown_output, simulate, world
@@ -135,7 +134,7 @@ def outcome(workflow, *args, answers=()):
 
 
 def typed(word):
-    return lambda question: question.response_schema[YES_AND_NO][word]
+    return lambda _question: word == "yes"
 
 
 class TestOwnGraph(shared.DurableScenario):
