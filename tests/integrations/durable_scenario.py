@@ -211,6 +211,65 @@ class DurableScenario:
 
         simulate(scenario)
 
+    @pytest.mark.slow
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(
+        ("is_race", "own_id", "writes"), [(True, "", None), (True, "ok", 4), (False, "", None), (False, "ok", 8)]
+    )
+    def test_the_questions_of_a_turn_that_is_cut_short_are_withdrawn(self, is_race, own_id, writes):
+        turn = self.turn.function
+
+        @tallystick.workflow(strict=True)
+        async def moving_on(agent, is_race):
+            if is_race:
+                await agent.first(turn=turn(agent, "buy"), late=agent.sleep(20))
+            else:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(turn(agent, "buy"), 20)
+            await agent.ask("Next?")
+
+        async def scenario(cluster, client):
+            world.question_id = own_id
+            async with client.worker(moving_on):
+                run = await client.agent("ann").start(moving_on, is_race)
+                await cluster.sleep(15)
+                assert await anext(client.questions())
+            async with _mortal_worker(cluster, moving_on, writes) as death:
+                await asyncio.wait([death], timeout=30)
+            async with client.worker(moving_on):
+                await cluster.sleep(40)
+                (question,) = [each async for each in client.questions()]
+                assert question.value == "Next?"
+                assert Message("user", "buy") in await self.conversation(client, "ann")
+                await client.answer(question.id, value=True)
+                await run.result()
+
+        simulate(scenario)
+
+    @pytest.mark.long
+    def test_a_retry_asks_again_for_an_approval_that_has_timed_out(self):
+        turn = self.turn.function
+
+        @tallystick.workflow(strict=True)
+        async def unanswered(agent):
+            try:
+                return await asyncio.wait_for(turn(agent, "buy"), 20 if world.is_down else None)
+            finally:
+                await agent.now()
+
+        async def scenario(cluster, client):
+            async with client.worker(unanswered):
+                run = await client.agent("ann").start(unanswered)
+                with pytest.raises(TimeoutError):
+                    await run.result()
+                world.is_down = False
+                await run.retry()
+                await self._decide(client, run, approves=True)
+                assert await run.result() == "done: buy"
+            assert list(world.bank.values()) == [9, 9, -5]
+
+        simulate(scenario)
+
     @pytest.mark.long
     def test_a_chat_of_races_needs_no_keys_and_survives_a_kill(self):
         turn = self.turn.function

@@ -14,10 +14,10 @@ from tests.integrations.durable_scenario import pay as pay_now
 from tests.integrations.durable_scenario import shown_output, simulate, world
 from tests.integrations.subagent_limits import ONE, SubagentLimits
 from tests.simulated.workflows.harness import has_status
-from tests.wait import until
+from tests.wait import WITHIN_S, until
 
 PROGRAM = {}
-ENDINGS = ["answer", "cancel", "cancel at once"]
+ENDINGS = ["answer", "cancel", "cancel at once", "cut", "cut before it asks"]
 
 
 @tallystick.workflow(strict=True)
@@ -65,6 +65,9 @@ def execute(body, answers=(), deploy=lambda: None, retries=0):
 
 async def check_blocking_tool(endpoints, namespace, call, ending):
     """Let `call(agent, tool)` run a plain function that asks. It needs real nodes, since it runs on a thread."""
+    if ending.startswith("cut"):
+        await _check_cut_tool(endpoints, namespace, call, has_asked=ending == "cut")
+        return
     answers, left = [], []
 
     def pay(amount: int) -> None:
@@ -94,6 +97,41 @@ async def check_blocking_tool(endpoints, namespace, call, ending):
         await until(lambda: left, "the thread has left the tool")
         assert answers == ([False] if ending == "answer" else [])
         assert await client.agent("ann").get_state() == {"asked": 1}
+
+
+async def _check_cut_tool(endpoints, namespace, call, *, has_asked):
+    begun, is_cut, ends = threading.Event(), threading.Event(), []
+
+    def pay(amount: int) -> None:
+        """Pay an amount."""
+        agent = tallystick.current_run().agent
+        begun.set()
+        assert has_asked or is_cut.wait(WITHIN_S)
+        try:
+            ends.append(agent.ask(f"Pay {amount}?"))
+        except tallystick.Cancelled:
+            ends.append("cancelled")
+            raise
+
+    @tallystick.step
+    async def stop():
+        await until(lambda: anext(client.questions(), None) if has_asked else begun.is_set())
+
+    async def turn(agent):
+        asyncio.current_task().add_done_callback(lambda _: is_cut.set())
+        await call(agent, pay)
+
+    @tallystick.workflow(strict=True)
+    async def impatient(agent):
+        await agent.first(turn=turn(agent), stop=stop())
+        await agent.receive()
+
+    async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(impatient):
+        await has_status(run := await client.agent("ann").start(impatient), "waiting")
+        assert [each async for each in client.questions()] == []
+        await client.agent("ann").send("go on")
+        await run.result(timeout_s=WITHIN_S)
+        assert ends == ["cancelled"]
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from datetime import date
@@ -222,7 +222,9 @@ class Loop:
             elif may_suspend or is_tool:
                 _scope().blocking_agent = partial(_blocking_agent, BorrowedPortal(), outer.run.cancels.new_task())
             work = partial(call_checked, _scope(), label, body) if is_tool and outer.run.workflow else body
-            return await (call_blocking(_scope(), work, on_late) if on_late else work())
+            execution = execution_of(outer)
+            with execution.waits.cuts.following(_scope()) if execution else nullcontext():
+                return await (call_blocking(_scope(), work, on_late) if on_late else work())
 
         step = replace(
             _STEP, label=label, name=label, retry=retry, is_tool=is_tool, is_effect=is_effect, only_asks=only_asks

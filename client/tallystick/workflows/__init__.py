@@ -8,6 +8,7 @@ claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, 
     loop_hooks.py      learns of the tasks and threads that async code starts
     control.py         adds the parts below to the path of a call, which is in `runs/replay.py`
     waits.py           sleeps, and waits for messages, answers and other runs
+    cut_waits.py       ends the waits and questions of a durable agent's turn that is cut off
     delays.py          waits for the next attempt at a step, or for a worker with newer code
     suspension.py      gives up the worker when the code only waits
     cancellation.py    delivers a cancel at the same place in every execution

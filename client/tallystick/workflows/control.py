@@ -21,6 +21,7 @@ from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
+from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.delays import Delays
 from tallystick.workflows.new_errors import note_if_in_handler
 from tallystick.workflows.step_output import StepOutput
@@ -57,9 +58,11 @@ class WorkflowControl:
         code: Code,
         suspension: Suspension,
         cancellation: Cancellation,
+        cuts: CutWaits | None = None,
     ) -> None:
         self._stored, self._store, self._output, self._delays = stored, store, output, delays
         self._code, self._suspension, self._cancellation = code, suspension, cancellation
+        self._cuts = cuts
         self._call_count = 0
         self._entering: list[str] = []
         self._paid: set[str] = set()
@@ -102,6 +105,8 @@ class WorkflowControl:
             if call.label in WAITS:
                 call.caller.scope.run.replay.divergence.mix_ups.has_waited = True
             note_if_in_handler(call)
+            if self._cuts:
+                await self._cuts.withdraw_questions()
             await self._suspension.before_making(call.caller.scope)
 
     @asynccontextmanager

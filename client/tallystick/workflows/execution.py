@@ -174,7 +174,9 @@ class Execution:
         self.waits: Final[Waits] = Waits(self.run, stored, self.store, self._people, lease, *parts)
         self._delays = Delays(stored, self._replay.notes, self.waits, self.suspension)
         self._step_output = StepOutput(stored, self.store, self._agent_log, self._output)
-        self.control: Final = WorkflowControl(stored, self.store, self._step_output, self._delays, *parts)
+        self.control: Final = WorkflowControl(
+            stored, self.store, self._step_output, self._delays, *parts, self.waits.cuts
+        )
         self._hold = Hold(self.run, stored, self._people, self.waits, *parts[1:], is_strict=self.is_strict)
         self._cancelled_replay = CancelledReplay(self._scope, self.cancellation, self._hold)
         self._replay.control = self.control

@@ -121,7 +121,13 @@ class WorkflowPermits(Permits):
     async def _wait(self, permit: Permit, call: Call, look: Look, place: pb.PermitResponse | None, /) -> None:
         is_inside, is_behind_block = bool(call.caller.scope.inside), bool(place and place.is_behind_block)
         wait = Wait(
-            call.name, None, is_inside, is_at_limit=True, is_behind_block=is_behind_block, can_move=permit.can_move
+            call.name,
+            None,
+            is_inside,
+            is_at_limit=True,
+            is_behind_block=is_behind_block,
+            can_move=permit.can_move,
+            inner_call=call if is_inside else None,
         )
         if not permit.outlasts_lease:
             self._steps.add(wait)

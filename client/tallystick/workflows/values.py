@@ -21,6 +21,8 @@ class Cancelled(BaseException):
     """Raised once in each thread of a cancelled workflow, at its next call. Async code gets `asyncio.CancelledError`.
 
     Steps that the code calls afterwards still run, so it can clean up in `finally`.
+
+    The waits of a durable agent's plain `def` tool also raise it once that call has been cut off, as by a deadline.
     """
 
 

@@ -28,6 +28,7 @@ from tallystick.runs.scope import CURRENT, Scope
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.code import Code, retrieve, suspended
+from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.store import LONGEST_S, Duration, WorkflowStore, milliseconds, unix_ms_of
 from tallystick.workflows.suspension import Suspension, Wait
 from tallystick.workflows.values import Cancelled, RunCancelled, steps_name
@@ -63,6 +64,7 @@ class Waits:
         suspension: Suspension,
         cancellation: Cancellation,
     ) -> None:
+        self.cuts: Final = CutWaits(run, people, suspension, cancellation)
         self._unseen: dict[str, None] = {}
         self._run, self._replay, self._stored, self._store, self._people = run, run.replay, stored, store, people
         self._lease, self._code, self._suspension, self._cancellation = lease, code, suspension, cancellation
@@ -119,6 +121,8 @@ class Waits:
         `look` must change nothing: the node decides whether the wait is over when it suspends the run.
         """
         await self._suspension.check_not_over()
+        if not wait.is_at_limit:  # The cleanup of a tool may call a limited step.
+            self.cuts.check_may_wait(wait.inner_call)
         tasks: list[asyncio.Task[Any]] = [] if look is None else [asyncio.create_task(look())]
         if wait.until_unix_ms is not None:
             tasks.append(asyncio.create_task(self.sleep_until(wait.until_unix_ms)))
@@ -200,7 +204,8 @@ class Waits:
         wait = replace(await self._wait_of(call, timeout_s, partial(self._answered, question)), question=question.id)
         if may_share_id := self._run.asking.has_own_ids and call.is_question and not call.has_lost:
             await self._free_id(call, question)
-        answer = await self._answer(wait, question, timeout_s, suspends=suspends)
+        async with self.cuts.asking(call, question.id, self._asked_key(question)):
+            answer = await self._answer(wait, question, timeout_s, suspends=suspends)
         if may_share_id and await self._people.has_other_of_run(question):
             raise id_in_use(question)
         if wait.until_unix_ms and await self.is_late(wait, await self._people.answered_unix_ms(question)):
@@ -247,6 +252,7 @@ class Waits:
         return await self._store.get(self._stored.agent, self._stored.id, is_brief=True)
 
     async def _wait_of(self, call: Call, timeout_s: float | None, came: _Came) -> Wait:
+        self.cuts.check_may_wait(call)
         stored = self._replay.notes.get(WAIT, call.key)
         until_unix_ms = None if stored is None else int(stored.value["until_unix_ms"])
         if until_unix_ms is None and timeout_s is not None:

@@ -1,0 +1,128 @@
+"""Ends the waits of a durable agent's calls that are cut off while their run continues, as by a deadline.
+
+asyncio's cancel reaches neither a thread nor a stored question. So the waits of a plain tool raise `Cancelled`, and the
+unanswered questions are withdrawn before the run's next new call. If a retry makes the call again, it asks again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import cached_property
+from weakref import WeakSet
+
+from tallystick._model.digests import digest_of
+from tallystick.errors import NotFound
+from tallystick.runs.contestants import contestants_in
+from tallystick.runs.notes import ASKED, BEGUN, WINNER, Note
+from tallystick.runs.questions import Questions
+from tallystick.runs.replay import Call
+from tallystick.runs.run import Run
+from tallystick.runs.scope import Scope
+from tallystick.workflows.cancellation import Cancellation
+from tallystick.workflows.suspension import Suspension
+from tallystick.workflows.values import Cancelled
+
+
+class CutWaits:
+    """The waits inside the adapters' steps in one execution.
+
+    Each question has a note with the steps and the open races around it, since a replay may not come back to it.
+    """
+
+    def __init__(self, run: Run, people: Questions, suspension: Suspension, cancellation: Cancellation) -> None:
+        self._agent, self._notes, self._people = run.agent[1], run.replay.notes, people
+        self._suspension, self._cancellation = suspension, cancellation
+        self._followed: WeakSet[Scope] = WeakSet()
+        self._left: WeakSet[Scope] = WeakSet()
+        self._awaited = Counter[str]()
+        self._withdrawing = asyncio.Lock()
+
+    @contextmanager
+    def following(self, scope: Scope) -> Iterator[None]:
+        """Let the block be an attempt at a step whose waits end with it. The run's cancel ends them by itself."""
+        is_cleanup, is_cut = self._cancellation.is_delivered, False
+        self._followed.add(scope)
+        try:
+            yield
+        except asyncio.CancelledError:
+            is_cut = True
+            raise
+        finally:
+            if is_cleanup == self._cancellation.is_delivered and not self._suspension.over.done():
+                self._leave(scope, is_cut=is_cut)
+
+    def check_may_wait(self, call: Call | None) -> None:
+        """Raise `Cancelled` in a thread that has outlived its step."""
+        if not self._left.isdisjoint(_around_thread(call)):
+            raise Cancelled
+
+    @asynccontextmanager
+    async def asking(self, call: Call, question_id: str, asked_key: str) -> AsyncIterator[None]:
+        """Let the block wait for an answer. `asked_key` is that of the note which says that the question is stored."""
+        async with self._withdrawing:
+            self._awaited[question_id] += 1
+        try:
+            chain = call.caller.scope.chain
+            if call.is_question and not self._followed.isdisjoint(chain):
+                # A question that loses a race by itself stays open for the next equal one.
+                races = [each.race for scope in chain[:-1] for each in contestants_in(scope)]
+                races = [each for each in races if not self._notes.get(WINNER, each)]
+                self._note(question_id, asked=asked_key, steps=[each.id for each in chain], races=races, is_cut=False)
+                await self._notes.write()
+            yield
+        finally:
+            self._awaited[question_id] -= 1
+
+    async def withdraw_questions(self) -> None:
+        """Withdraw the unanswered questions of the calls that were cut off."""
+        while question_id := next(filter(self._is_futile, self._questions), None):
+            async with self._withdrawing:
+                if self._is_futile(question_id):
+                    # Before Python 3.11.3, a timeout in the cleanup of a cancelled task raises `CancelledError`.
+                    await asyncio.create_task(self._withdraw(question_id))
+
+    @cached_property
+    def _questions(self) -> dict[str, Note]:
+        return {note.value["awaits"]: note for note in self._notes.of_kind(BEGUN) if "awaits" in note.value}
+
+    def _note(self, question_id: str, **fields: object) -> None:
+        old = self._questions.get(question_id)
+        value = {**(old.value if old else {}), "awaits": question_id, **fields}
+        if old is None or value != old.value:
+            value["names"] = self._notes.drop(filter(None, [old]))
+            self._questions[question_id] = self._notes.add(BEGUN, digest_of(["awaits", question_id]), value)
+
+    def _leave(self, scope: Scope, *, is_cut: bool) -> None:
+        self._left.add(scope)
+        self._suspension.interrupt(
+            Cancelled(), lambda wait: scope in _around_thread(wait.inner_call) and (is_cut or not wait.is_at_limit)
+        )
+        for question_id, note in list(self._questions.items()):
+            if scope.id not in note.value["steps"] or note.value["is_cut"]:
+                continue
+            if is_cut:
+                self._note(question_id, is_cut=True)
+            elif not self._is_futile(question_id):
+                self._notes.withdraw([self._questions.pop(question_id)])
+
+    def _is_futile(self, question_id: str) -> bool:
+        if (note := self._questions.get(question_id)) is None or self._awaited[question_id]:
+            return False
+        return bool(note.value["is_cut"]) or any(self._notes.get(WINNER, each) for each in note.value["races"])
+
+    async def _withdraw(self, question_id: str) -> None:
+        try:
+            with suppress(NotFound):
+                await self._people.wait(self._agent, question_id, 0)
+        except TimeoutError:
+            self._notes.withdraw(filter(None, [self._notes.get(ASKED, self._questions[question_id].value["asked"])]))
+            await self._notes.write()
+            await self._people.withdraw(self._agent, question_id=question_id)
+        self._notes.withdraw([self._questions.pop(question_id)])
+
+
+def _around_thread(call: Call | None) -> tuple[Scope, ...]:
+    return call.caller.scope.chain if call and call.caller.is_thread else ()
