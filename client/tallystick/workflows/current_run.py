@@ -99,4 +99,10 @@ def current_run() -> CurrentRun | None:
             await chat.post(text, author=run.agent.name, idempotency_key=run.effect_key)
     """
     scope = CURRENT.get()
-    return None if scope is None or scope.run.has_ended else CurrentRun(scope)
+    return CurrentRun(scope) if scope and (not scope.run.has_ended or _is_finishing(scope)) else None
+
+
+def _is_finishing(scope: Scope) -> bool:
+    """Return whether this is the thread of a step or a tool, for which a workflow's run waits before it ends."""
+    execution = execution_of(scope)
+    return bool(scope.inside and running_loop() is None and execution and not execution.suspension.over.done())

@@ -17,7 +17,7 @@ import pytest
 import tallystick
 import tallystick.sync
 from tallystick.workflows import execution
-from tests.wait import WITHIN_S, until_sync
+from tests.wait import WITHIN_S, until, until_sync
 
 pytestmark = pytest.mark.slow
 
@@ -319,3 +319,29 @@ def test_blocking_waits_for_results_can_race(client):
     with client.worker(faster_team, inverse):
         client.agent("team/4").send("go")
         assert client.agent("teams").start(faster_team).result(timeout_s=WITHIN_S) == ["fast", [0.25]]
+
+
+async def test_the_thread_of_a_step_that_has_lost_keeps_its_run_and_its_key(folder):
+    keys = []
+
+    def pay():
+        run = execution.current_execution().run
+        keys.append(tallystick.current_run().effect_key)
+        until_sync(lambda: run.has_ended)
+        keys.append(tallystick.current_run().effect_key)
+
+    @tallystick.step
+    async def pay_on_a_thread():
+        await asyncio.to_thread(pay)
+
+    @tallystick.step
+    async def give_up():
+        await until(lambda: keys)
+
+    @tallystick.workflow
+    async def impatient(agent):
+        await agent.first(paid=pay_on_a_thread(), late=give_up())
+
+    async with tallystick.connect(folder, timeout_s=60) as client:
+        await client.agent("impatient").run(impatient)
+    assert keys == [keys[0], keys[0]]
