@@ -78,8 +78,8 @@ def released_by_suspension(workflow: str, what: str, remedy: str) -> None:
 def call_was_cancelled(label: str) -> None:
     """The run's code has cancelled a call, and continues."""
     warn_once(
-        f"the call of {label} was cancelled and the run continued. A run does not remember that, so after a restart "
-        "the call is made again and may succeed. For a time limit, use timeout_s instead of asyncio.wait_for"
+        f"the call of {label} was cancelled and the run continued. A replay starts Python's timers again, and may "
+        "make the call again. For a time limit, use timeout_s or agent.first instead of asyncio.wait_for or timeout"
     )
 
 
