@@ -31,12 +31,17 @@ def requires(extra: str, packages: Mapping[str, tuple[str, str]]) -> Iterator[No
     found = ", ".join(f"{name} {version or 'is missing'}" for name, version in installed.items())
     working = ", ".join(f"{name} {oldest} to {newest}" for name, (oldest, newest) in packages.items())
     message = f"this integration works with {working}; found: {found}. To install them, {install_advice(extra)}"
-    if any(not version or _numbers(version) < _numbers(packages[name][0]) for name, version in installed.items()):
+    if not all(is_at_least(name, oldest) for name, (oldest, _) in packages.items()):
         raise ImportError(message)
     try:
         yield
     except (ImportError, AttributeError) as error:
         raise ImportError(f"{message} ({error})") from error
+
+
+def is_at_least(package: str, version: str) -> bool:
+    """Return whether a package is installed in this version or a later one."""
+    return _numbers(_installed(package)) >= _numbers(version)
 
 
 def _installed(package: str) -> str:

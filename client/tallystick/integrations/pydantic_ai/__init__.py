@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tallystick.integrations._versions import requires
+from tallystick.integrations._versions import is_at_least, requires
 
 with requires("pydantic-ai", {"pydantic-ai-slim": ("2.77.0", "2.82.0")}):
     from tallystick.integrations.pydantic_ai._store import TallystickConversationStore
 
 __all__ = ["TallystickConversationStore"]
+if is_at_least("pydantic-ai-slim", "2.82.0"):
+    __all__ += ["TallystickDurability"]
 
 if TYPE_CHECKING:
     from tallystick.integrations.pydantic_ai._durability import TallystickDurability as TallystickDurability
