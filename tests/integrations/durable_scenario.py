@@ -519,7 +519,7 @@ class DurableScenario:
                 await has_status(run, "failed")
                 is_saved = Message("tool", "booked 2") in await self.conversation(client, "ann")
                 warnings = (await run.info()).warnings
-                assert ["has failed after it had asked for pay" in each for each in warnings] == [True] * (not is_saved)
+                assert ["stopped after it had asked for pay" in each for each in warnings] == [True] * (not is_saved)
                 world.is_down = False
                 if is_older:
                     assert await self._say(client, "hello") == "done: hello"

@@ -422,7 +422,7 @@ class LoopChecks(SubagentLimits):
 
         PROGRAM["body"] = lambda _: self.say("buy")
         (warning,) = simulate(scenario)
-        assert "cancelled after it had asked for pay." in warning
+        assert "stopped after it had asked for pay." in warning
 
     async def test_cleanup_waits_for_a_blocking_tool(self, endpoints, namespace):
         begun, released, events = threading.Event(), threading.Event(), []

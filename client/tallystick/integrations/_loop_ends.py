@@ -12,7 +12,6 @@ from tallystick._model.digests import digest_of
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN, Note
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of
 
@@ -23,8 +22,8 @@ _cut_calls: Final[WeakKeyDictionary[Scope, list[Note]]] = WeakKeyDictionary()
 """The notes of the calls that the code has cancelled since its last loop began."""
 
 
-def check_cut_turn(scope: Scope | None) -> bool:
-    """Return whether to save a turn that got a `CancelledError` after a tool call, and warn if it may get lost.
+def saves_cut_turn(scope: Scope | None) -> bool:
+    """Return whether to save a turn that got a `CancelledError` after a tool call.
 
     A turn that times out inside a step isn't saved, since the next attempt would find it in its own history.
     """
@@ -32,15 +31,7 @@ def check_cut_turn(scope: Scope | None) -> bool:
         return False
     is_in_workflow = not (scope.inside or scope.run.has_ended or scope.failures.has_ended)
     has_lost = any(each.is_stopped for around in scope.chain for each in contestants_in(around))
-    if is_in_workflow or has_lost or execution.cancellation.is_delivered:
-        return True
-    warning = (
-        "a turn was stopped after a tool call, inside a step or by the end of its run. Unless it is retried, its "
-        "conversation lacks that turn, so the model may repeat the call. Await the turn in the workflow itself"
-    )
-    warn_once(warning)
-    scope.run.replay.notes.add_warning(digest_of(["cut turn", scope.id]), warning)
-    return False
+    return is_in_workflow or has_lost or execution.cancellation.is_delivered
 
 
 class LoopEnd:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, fields, is_dataclass, replace
@@ -35,6 +35,7 @@ from tallystick.integrations._late_results import call_blocking
 from tallystick.integrations._loop_changes import APPROVAL, ToolCalls, call_checked, check_replaced_steps
 from tallystick.integrations._loop_ends import LoopEnd
 from tallystick.integrations._loop_races import take_count
+from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.runs.contestants import Contestant, contestants_in, contestants_of
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.http_errors import is_rejection
@@ -47,6 +48,7 @@ from tallystick.runs.step_function import step_function
 from tallystick.runs.step_limit import StepLimit
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import POOL_TASK, PoolTask
+from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.emit import emit, usage
 from tallystick.workflows.execution import execution_of
 
@@ -183,6 +185,12 @@ class Loop:
     def tool_calls(self) -> ToolCalls:
         return ToolCalls(self.scope or _scope(), self.name, self.id)
 
+    @cached_property
+    def unsaved(self) -> UnsavedTurn:
+        """The run's warning for this turn. The adapter withdraws it once the turn has finished or is saved."""
+        scope = self.scope or _scope()
+        return UnsavedTurn(scope.run.replay.notes, [scope.id, self.id])
+
     async def call(
         self,
         label: str,
@@ -214,6 +222,8 @@ class Loop:
             self.tool_calls.reach(place)
         elif label == f"model/{self.name}":
             self.tool_calls.check_reached()
+        if is_tool and self.scope and not self.has_begun(label, place):
+            self.unsaved.add(f"agent {self.name!r}", label)
 
         async def attempt() -> Any:
             _scope().may_suspend = (may_suspend or is_tool) and outer.may_suspend
@@ -245,34 +255,17 @@ class Loop:
         if self.end and any(result for _, result in calls.values()):
             await self.end.reject(error, [name for name in tools if has_failed(calls[name][1])] if tools else [*calls])
 
-    def warn_if_cancelled_after_tools(self, remedy: str) -> None:
-        """Call this for a turn that no conversation gets, since the next one doesn't know what it has paid."""
-        if is_cancelled(self.scope):
-            self.warn_of_lost_turn(f"agent {self.name!r} was cancelled", self._labels, remedy)
-
-    def warn_if_failed_after_tools(self) -> None:
-        """Do the same for a failed turn. It isn't saved, since a result that a model refuses would fail each turn."""
-        self.warn_of_lost_turn(f"agent {self.name!r} has failed", self._labels, "Let the run fail and retry it")
-
-    def warn_of_lost_turn(self, what: str, labels: Iterable[str], remedy: str) -> None:
-        """Warn if there are tools among the labels. The run keeps that warning unless a retry finishes the loop."""
-        tools = sorted({each.removeprefix("tool/") for each in labels if each.startswith("tool/")})
-        if self.scope and tools:
-            warning = (
-                f"{what} after it had asked for {', '.join(tools)}. No conversation has that turn, so the model may "
-                f"ask again later. {remedy}, or give the effect a step with once_per"
-            )
-            warn_once(warning)
-            self.scope.run.replay.notes.add_warning(digest_of([self.scope.id, self.id]), warning)
-
     def has_begun(self, label: str, place: JSON) -> bool:
         """Return whether an earlier execution has stored this call, with or without its result."""
         return self._stored(label, place) is not None
 
     def _stored(self, label: str, place: JSON) -> StoredCall | None:
+        return _scope().run.replay.stored.by_name.get(self._first_name(label, place))
+
+    def _first_name(self, label: str, place: JSON) -> str:
         scope = _scope()
         digest = call_digest(label, scope.inside, {"loop": self.id, "place": place})
-        return scope.run.replay.stored.by_name.get(call_name(scope.run.name, label, digest, 1))
+        return call_name(scope.run.name, label, digest, 1)
 
     def emit(self, text: str) -> None:
         """Add a model's text to the run's output, unless this is a subagent, which writes for another model."""
@@ -297,8 +290,10 @@ class Loop:
         async def ask() -> object:
             return await cast("Any", _scope().run.given_agent).ask({"tool": tool, "arguments": arguments})
 
-        made = None if self.has_begun(f"approval/{tool}", place) else self._stored(f"tool/{tool}", place)
-        if made and made.step and made.step.is_completed and made.id not in _scope().asked:
+        was_asked, name = self.has_begun(f"approval/{tool}", place), self._first_name(f"tool/{tool}", place)
+        made = None if was_asked else self._stored(f"tool/{tool}", place)
+        has_acted = (made and made.step and made.step.is_completed) or has_taken_key(_scope(), name)
+        if has_acted and not was_asked and digest_of(name) not in _scope().asked:
             return True  # A deploy has added the approval since that call, which no answer could undo.
         if not made and self.tool_calls.was_refused(f"approval/{tool}", place):
             return False
@@ -401,10 +396,11 @@ def open_loop(
         yield loop
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)
+        for warning in loop.unsaved.warnings() if isinstance(error, Exception) else ():
+            warn_once(warning)  # The run may go on for a long time, or be a plain one.
         raise
     else:
         own_end.close(None)
-        scope.run.replay.notes.withdraw_warning(digest_of([scope.id, loop.id]))
     finally:
         _open_loops.remove((scope, digest))
         FRAMEWORK_LOOPS.set(around)  # A token would be refused if the garbage collector closes the coroutine.

@@ -20,7 +20,7 @@ def check_first_key(scope: Scope, label: str, *, is_own: bool) -> Invalid | None
     If an earlier execution differed, warn, or return the error for a strict run. Unchanged code can differ too, as
     when it finds its payment made, so a retry after that error continues.
     """
-    run, execution, key = scope.run, cast("Execution", scope.run.execution), digest_of(["first key", scope.inside])
+    run, execution, key = scope.run, cast("Execution", scope.run.execution), _note_key(scope.inside)
     notes = run.replay.notes
     note = notes.get(BEGUN, key)
 
@@ -43,3 +43,13 @@ def check_first_key(scope: Scope, label: str, *, is_own: bool) -> Invalid | None
         warn_once(problem)
     store(is_own=is_own)
     return None
+
+
+def has_taken_key(scope: Scope, name: str) -> bool:
+    """Return whether the call with this name has used a key in an earlier execution."""
+    note = scope.run.replay.notes.get(BEGUN, _note_key(name))
+    return note is not None and note.seq > 0
+
+
+def _note_key(name: str) -> str:
+    return digest_of(["first key", name])

@@ -147,11 +147,6 @@ class Notes:
         if self.get(DIVERGED, key) is None:
             self.add(DIVERGED, key, {"new": "", "warning": warning})
 
-    def withdraw_warning(self, key: str) -> None:
-        """Withdraw the warning with this key, if any, in a note of the kind that the readers of warnings list."""
-        if note := self.get(DIVERGED, key):
-            self.replace(DIVERGED, digest_of(note.name), {"new": ""}, [note])
-
     async def write(self) -> None:
         """Store the notes that were added. A run calls this before it does anything that may depend on them."""
         if self._unwritten:

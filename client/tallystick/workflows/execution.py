@@ -32,7 +32,7 @@ from tallystick.runs.identity import NAMED_STEP, NOTE
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import DIVERGED, Note
-from tallystick.runs.pitfalls import cleaned_up_while_waiting, released_by_suspension
+from tallystick.runs.pitfalls import cleaned_up_while_waiting, released_by_suspension, warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import Question
 from tallystick.runs.replay import Call, Replay
@@ -42,6 +42,7 @@ from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.step_function import Unfreezing
 from tallystick.runs.stored_errors import stored_error
 from tallystick.runs.threads import watching_threads
+from tallystick.runs.unsaved_turns import turn_warnings
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.cancellation import Cancellation, is_cancel
@@ -442,7 +443,9 @@ class Execution:
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
         self.run.has_ended = True
         await self.cancellation.wait_for_threads()  # The agent's next run must not overtake them.
-        if self._replay.notes.of_kind(DIVERGED):  # They have the run's warnings.
+        if notes := self._replay.notes.of_kind(DIVERGED):  # They have the run's warnings.
+            for warning in turn_warnings(each.value for each in notes):
+                warn_once(warning)
             await self._replay.notes.write()
         await self._output.flush()
         await self._calls.background.settle(self.agent[1])  # A cancelled step ends under the lease.

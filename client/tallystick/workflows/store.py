@@ -31,6 +31,7 @@ from tallystick.runs.notes import DIVERGED
 from tallystick.runs.questions import Questions
 from tallystick.runs.retry import mark_final
 from tallystick.runs.stored_errors import rebuilt_error, stored_error_text
+from tallystick.runs.unsaved_turns import turn_warnings
 from tallystick.secrets.escaping import as_written, may_have_references
 from tallystick.v1 import common_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments, without_details
@@ -354,9 +355,9 @@ class WorkflowStore:
         listed = steps.list(prefix=prefix, results=True)
         notes: dict[str, Any] = {step.name: step.result async for step in listed if isinstance(step.result, dict)}
         gone = {name for note in notes.values() for name in note.get("names", ())}
-        return tuple(
-            {str(note["warning"]): None for name, note in notes.items() if "warning" in note and name not in gone}
-        )
+        values = [note for name, note in notes.items() if name not in gone]
+        lost = turn_warnings(values) if STATUSES[run.status].has_ended else []
+        return tuple(dict.fromkeys([*(str(each["warning"]) for each in values if "warning" in each), *lost]))
 
     async def runs(
         self,

@@ -39,7 +39,7 @@ def test_a_cancel_says_what_may_have_happened(text, inner_text, warning, result)
             await run.cancel()
             await has_status(run, "cancelled")
             await (await client.agent("ann").start(chat, "hi")).result()
-        expected = "a subagent of 'bot' was cancelled after it had asked for pay."
+        expected = "a subagent stopped after it had asked for pay."
         assert [expected in each for each in (await run.info()).warnings] == [True] * warning
         state = await graph.copy({"checkpointer": TallystickSaver(client)}).aget_state(thread("ann"))
         assert result in state.values["messages"][-3].text

@@ -19,6 +19,7 @@ from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import check_late_result
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute, replayed
+from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
 from tests.simulated.workflows.harness import happened, has_status, simulated
 
 pytestmark = pytest.mark.slow
@@ -73,14 +74,14 @@ async def turn(agent, text):
     return (await run_agent_streamed(bot(), text, session=session)).final_output
 
 
-class TestScenario(scenario.DurableScenario):
+class TestScenario(scenario.DurableScenario, SavedTurns):
     turn = staticmethod(turn)
 
     async def conversation(self, client, name):
         return [*map(message, await TallystickSessions(client).session(name).get_items())]
 
 
-class TestLoop(LoopChecks):
+class TestLoop(LoopChecks, InterruptedLoops):
     async def say(self, text, *, pay=None, asks=True, **options):
         return await answer(bot(pay, asks=asks), text, **options)
 
@@ -363,14 +364,6 @@ def test_a_replay_neither_saves_nor_takes_a_run_state_again():
         return [before, list(taken), await session.get_run_state()]
 
     assert execute(body) == [None, ["z", "a"], None]
-
-
-def test_a_refusal_that_only_the_model_gets_is_logged(caplog):
-    async def pay(amount: int) -> None:
-        await tallystick.current_run().agent.compact(before=amount)
-
-    execute(lambda _: TestLoop().pay_once(pay))
-    assert "only its model gets the error: a workflow can use agent.compact" in caplog.text
 
 
 def test_an_agent_without_the_adapter_gets_no_key_in_a_step(caplog):

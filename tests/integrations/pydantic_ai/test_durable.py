@@ -31,6 +31,7 @@ from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import check_late_result
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute
+from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
 
 pytestmark = pytest.mark.slow
 ROLES = {"user-prompt": "user", "text": "assistant", "tool-return": "tool", "retry-prompt": "tool"}
@@ -90,7 +91,7 @@ async def turn(agent, text):
     return result.output
 
 
-class TestScenario(scenario.DurableScenario):
+class TestScenario(scenario.DurableScenario, SavedTurns):
     turn = staticmethod(turn)
 
     async def conversation(self, client, name):
@@ -98,7 +99,7 @@ class TestScenario(scenario.DurableScenario):
         return plain(found.messages if found else [])
 
 
-class TestLoop(LoopChecks):
+class TestLoop(LoopChecks, InterruptedLoops):
     async def say(self, text, *, key=None, **options):
         return (await bot(**options).run(text, metadata={"tallystick_key": key})).output
 

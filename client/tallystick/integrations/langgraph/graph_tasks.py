@@ -36,7 +36,6 @@ from tallystick.integrations._loops import LoopOptions, ends_turn, is_cancelled,
 from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
 from tallystick.integrations._moved_keys import check_first_key
 from tallystick.integrations.langgraph.effect_inputs import content_digest
-from tallystick.integrations.langgraph.graph_inner_tools import InnerTools
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, due_nodes, skips_node
@@ -49,6 +48,7 @@ from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Action, Caller, Scope, outside_runs
 from tallystick.runs.step_clock import StepClock
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
+from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.values import Suspended
@@ -163,7 +163,8 @@ class GraphTasks(BaseCallbackHandler):
         self._new_failures: set[str] = set()
         self.held_starts: Final[dict[UUID, Callable[[], Awaitable[None]]]] = {}
         self.answers: Final = MissedAnswers(scope)
-        self._inner_tools = InnerTools(scope.run.replay.notes, turn)
+        self._unsaved: Callable[[str], UnsavedTurn] = lambda task: UnsavedTurn(scope.run.replay.notes, [turn, task])
+        """The thread's state learns of a subagent's tool calls only when the task around them finishes."""
         self._order = StartOrder(scope.run.replay.notes)
         self._arguments: dict[str, list[Start]] = {}
         """By the `ns` of a task, the arguments of its `@task` calls."""
@@ -347,7 +348,7 @@ class GraphTasks(BaseCallbackHandler):
         part = self._begin_call(run_id, event, f"tool/{serialized.get('name')}", identity, self._options.tool)
         part.is_silent, outermost = True, self._parts.get(task.ns.partition("|")[0], task)
         if outermost is not task and not task.is_function:
-            self._on_loop(partial(self._inner_tools.add, outermost.task, part.label))
+            self._on_loop(partial(self._unsaved(outermost.task).add, "a subagent", part.label))
 
     def on_llm_start(self, serialized: dict[str, Any] | None, *_: Any, run_id: UUID, **event: Any) -> None:
         self.has_called_model = True
@@ -556,7 +557,7 @@ class GraphTasks(BaseCallbackHandler):
             suspension.count_call(part.outer, -1)
             if isinstance(error, ParentCommand | None):
                 self.answers.check_end(scope, part.label)
-                self._inner_tools.forget(scope.inside)
+                self._unsaved(scope.inside).withdraw()
             # A thread reports the end of its call, except for a model's stream that nobody reads any longer.
             may_continue = is_cancel and not (is_abandoned and part.label == "model")
             if self.permits and not (may_continue and self.permits.is_held_by_thread(run_id)):

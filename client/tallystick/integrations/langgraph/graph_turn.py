@@ -40,7 +40,6 @@ from tallystick.integrations._loops import (
     LoopOptions,
     Price,
     StepOptions,
-    is_cancelled,
     open_loop,
     outline,
 )
@@ -49,7 +48,6 @@ from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_approvals import check_approvals
-from tallystick.integrations.langgraph.graph_inner_tools import InnerTools
 from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, Shape, change_at, due_nodes, shape_of
 from tallystick.integrations.langgraph.graph_tasks import (
     GraphTasks,
@@ -257,13 +255,7 @@ class _Turn:
             notes.withdraw([kept])
         elif own != stored and not (kept and kept.value["stored"] == stored):
             notes.replace(KEPT, key, {"stored": stored, "outer": [each.id for each in scope.chain[1:]]})
-        try:
-            return await self._loop.call(label, place, body, ONE_ATTEMPT, may_suspend=True, only_asks=only_asks)
-        except asyncio.CancelledError:
-            if is_cancelled(scope):
-                what, tools = f"a subagent of {self._loop.name!r} was cancelled", InnerTools(notes, self._name).labels()
-                self._loop.warn_of_lost_turn(what, tools, "Give such tools to the main agent")
-            raise
+        return await self._loop.call(label, place, body, ONE_ATTEMPT, may_suspend=True, only_asks=only_asks)
 
     async def _owner_of(self, thread_id: str, metadata: Mapping[str, object]) -> str:
         """If the thread is named after the agent, mark it and return an id that lasts until the agent is deleted."""

@@ -37,7 +37,6 @@ from tallystick.integrations._loops import (
     Loop,
     LoopOptions,
     checked_tool,
-    ends_turn,
     refusal_in,
     tally,
     tallying,
@@ -69,6 +68,8 @@ class DurableCopies:
         self.usage: object = None
         self.tool_items: list[dict[str, Any]] = []
         """The tool calls that have begun, each followed by its result so far."""
+        self.final_reply: list[dict[str, Any]] = []
+        """The items of a complete reply that asks for no tool, unless a guardrail has to check it."""
         self._held_text: list[str] = []
         self._verdicts: dict[str, list[dict[str, Any]]] = {}
         self._agents: dict[int, Agent[Any]] = {}
@@ -160,11 +161,13 @@ class DurableCopies:
             name = str(getattr(model, "model", type(model).__name__))
             self.options.report(name, reply.usage.input_tokens, reply.usage.output_tokens)
             output = [each.to_dict(mode="json", warnings=False) for each in reply.output]
+            self._keep_if_final(output)  # If it has used up a budget, the cancel comes before the SDK gets it.
             more = {name: value for name in _REPLY_FIELDS if (value := getattr(reply, name, None)) is not None}
             return {"output": output, "usage": serialize_usage(reply.usage), "response_id": reply.response_id, **more}
 
         stored = await self.loop.call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
         self._replies += 1
+        self._keep_if_final(stored["output"])
         calls = (at for at, item in enumerate(stored["output"]) if item.get("type") == "function_call")
         self.loop.tool_calls.expect(self._replies, calls)
         tally(self.usage, deserialize_usage(stored["usage"]))
@@ -172,6 +175,11 @@ class DurableCopies:
             self._places[item.get("call_id") or item.get("id")] = [self._replies, position]
         output = Response.model_construct(output=stored["output"]).output  # As OpenAI's client, it validates nothing.
         return ModelResponse(**{**stored, "output": output, "usage": deserialize_usage(stored["usage"])})
+
+    def _keep_if_final(self, output: list[dict[str, Any]]) -> None:
+        kinds = [each.get("type") for each in output]
+        is_final = kinds[-1:] == ["message"] and {"function_call", "mcp_approval_request"}.isdisjoint(kinds)
+        self.final_reply = output if is_final and not self.has_guardrails else []
 
     # Tool calls
 
@@ -205,15 +213,13 @@ class DurableCopies:
         final_type: Any = agent.output_type
 
         async def on_error(context: Any, error: Exception) -> Any:
-            """Let the step see an error that it retries. The model gets only the last one."""
+            """Let the step see an error that it retries. The model gets only the last one, and never a refusal."""
             nonlocal failed
             failed += 1
-            if (refusal := refusal_in(error)) and ends_turn(refusal):
+            if refusal := refusal_in(error):
                 raise refusal
             if retry.pause_s(error, failed, Random(0)) is not None:
                 raise error
-            if refusal:
-                warn_once(f"the tool {tool.name!r} was refused, and only its model gets the error: {refusal.message}")
             return await maybe_invoke_function_tool_failure_error_function(
                 function_tool=tool, context=context, error=error
             )

@@ -8,17 +8,19 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from contextvars import ContextVar, copy_context
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import agents
 from agents import Agent, RunConfig, Runner, RunResult, RunResultStreaming, RunState, StreamEvent, TResponseInputItem
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 
-from tallystick.integrations._loop_ends import check_cut_turn
+from tallystick.integrations._loop_ends import saves_cut_turn
 from tallystick.integrations._loops import (
     LoopOptions,
     Price,
     StepOptions,
+    is_cancelled,
     open_loop,
     outline,
     unsupported,
@@ -123,14 +125,12 @@ async def _run(
             if session is not None:
                 await session.store()
         except asyncio.CancelledError:
-            if session is None:
-                copies.loop.warn_if_cancelled_after_tools("Pass a session")
-            elif copies.tool_items and check_cut_turn(copies.loop.scope):
-                await session.store(copies.tool_items)
+            reply = copies.final_reply if is_cancelled(copies.loop.scope) else []
+            if session is not None and (copies.tool_items or reply) and saves_cut_turn(copies.loop.scope):
+                await session.store(copies.tool_items, reply)
+                copies.loop.unsaved.withdraw()
             raise
         except Exception as error:
-            if session is not None:
-                copies.loop.warn_if_failed_after_tools()
             if isinstance(error, agents.InputGuardrailTripwireTriggered | agents.OutputGuardrailTripwireTriggered):
                 await copies.loop.withdraw_text(only_last=False)
             elif isinstance(error, agents.ModelBehaviorError):
@@ -138,6 +138,7 @@ async def _run(
                 await copies.loop.withdraw_text(only_last=True)
                 await copies.loop.reject(error)
             raise
+        copies.loop.unsaved.withdraw()
         return result
 
 
@@ -195,13 +196,17 @@ class _SubagentRunner(AgentRunner):
         if options.get("session") is not None:
             raise unsupported(starting_agent.name, "a session in Runner.run_streamed", "Use run_agent_streamed")
 
+        def end(copies: DurableCopies, stack: ExitStack, task: asyncio.Task[Any]) -> None:
+            stack.close()
+            if not (task.cancelled() or task.exception()):
+                copies.loop.unsaved.withdraw()
+
         def start() -> RunResultStreaming:
             with ExitStack() as stack:
                 copies = stack.enter_context(_durable(starting_agent, input, options, steps))
                 result = self.run_streamed(copies.agent(starting_agent), input, **options)
                 if result.run_loop_task is not None:
-                    close = stack.pop_all().close
-                    result.run_loop_task.add_done_callback(lambda _: close())
+                    result.run_loop_task.add_done_callback(partial(end, copies, stack.pop_all()))
                 return result
 
         return copy_context().run(start)

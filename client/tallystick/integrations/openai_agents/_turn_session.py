@@ -57,13 +57,15 @@ class TurnSession:
     async def clear_session(self) -> None:
         self._items.clear()
 
-    async def store(self, tool_items: Sequence[Any] = ()) -> None:
-        """Add the turn's items to the session once. After a cancel, pass the `tool_items`, which the SDK may lack.
+    async def store(self, tool_items: Sequence[Any] = (), reply: Sequence[Any] = ()) -> None:
+        """Add the turn's items to the session once. After a cancel, pass the items that the SDK may still lack.
 
         A turn that is cut off is added as far as it has got. If a later execution gets further, it adds the rest.
         """
-        self._has_ended |= not tool_items or self._loop.has_begun("session/add", None)
+        self._has_ended |= not (tool_items or reply) or self._loop.has_begun("session/add", None)
         items = self._items + _without(tool_items, self._items)
+        if not any(each.get("role") == "assistant" for each in self._items[-1:]):
+            items += reply
         for number in itertools.count(1):
             part = f"part {number}"
             if part not in self._writes:  # Otherwise a cancel has interrupted this method.

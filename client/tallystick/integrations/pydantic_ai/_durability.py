@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
@@ -44,7 +44,7 @@ from tallystick.integrations import _loops
 from tallystick.integrations._late_results import as_job
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
-from tallystick.integrations.pydantic_ai._turns import MESSAGES_TO_SAVE
+from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.current import CURRENT
 from tallystick.runs.pitfalls import warn_once
@@ -68,6 +68,7 @@ class _AgentRun:
     has_wrapped_node: bool = False
     is_run_stream: bool = False
     has_tool_calls: bool = False
+    final_reply: ModelResponse | None = None
     late_results: list[ToolReturnPart] = field(default_factory=list)
 
 
@@ -176,24 +177,19 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         how, options = f'metadata={{"{_KEY}": ...}}', self._loop_options.inheriting()
         with open_loop(self.name, key, how, task=_CALLER.get(), prompt=ctx.prompt, options=options) as loop:
             _RUNNING.set(running := _AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
-            counted, has_history = RunUsage(requests=ctx.usage.requests), bool(ctx.messages)
+            counted = RunUsage(requests=ctx.usage.requests)
             try:
                 with _loops.tallying(ctx.usage, counted.incr):
                     result = await super().wrap_run(ctx, handler=handler)
             except asyncio.CancelledError:
-                if all(each.run_id != ctx.run_id for each in MESSAGES_TO_SAVE.get()()):
-                    loop.warn_if_cancelled_after_tools("Run the agent in `async with store.turn(...)`")
-                else:
-                    await _add_late_results(running)
+                if (turn := OPEN_TURN.get()) and any(each.run_id == ctx.run_id for each in turn.new_messages()):
+                    await _complete(turn, running)
                 raise
-            except Exception as error:
-                if has_history or any(each.run_id == ctx.run_id for each in MESSAGES_TO_SAVE.get()()):
-                    loop.warn_if_failed_after_tools()
-                if isinstance(error, UnexpectedModelBehavior):
-                    await loop.withdraw_text(only_last=True)
-                    await loop.reject(
-                        error, lambda stored: stored and stored["kind"] in ("model_retry", "validation_error")
-                    )
+            except UnexpectedModelBehavior as error:
+                await loop.withdraw_text(only_last=True)
+                await loop.reject(
+                    error, lambda stored: stored and stored["kind"] in ("model_retry", "validation_error")
+                )
                 raise
             finally:
                 _RUNNING.set(around)
@@ -203,6 +199,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                     "it its own TallystickDurability(), or no limit or budget counts its calls"
                 )
             loop.tool_calls.check_reached()
+            loop.unsaved.withdraw()
             fields = "timestamp", "record_id", "run_id", "conversation_id"  # The ids can't change while the agent runs.
             if "run_id" in restore_stamps(loop, 0, result.new_messages(), *fields):
                 _REORDERED.add(loop.scope)
@@ -299,6 +296,7 @@ class _Step:
                 raise ModelRetry(_loops.REFUSED)
         elif isinstance(kind, durable.ModelRequestId):
             label = f"model/{self.name}"
+            _keep_if_final(ctx, None)
             if ctx.run_step == 1:
                 loop.check_order(_details(ctx))
             if any(isinstance(part, RetryFeedbackPart) for last in ctx.messages[-1:] for part in last.parts):
@@ -326,8 +324,10 @@ class _Step:
                 raise
             if isinstance(reply := getattr(result, "response", result), ModelResponse):
                 options.report(reply.model_name or "", reply.usage.input_tokens, reply.usage.output_tokens)
-                if isinstance(kind, durable.ModelRequestId) and not kind.streaming:
-                    loop.emit(reply.text or "")
+                if isinstance(kind, durable.ModelRequestId):
+                    _keep_if_final(ctx, reply)
+                    if not kind.streaming:
+                        loop.emit(reply.text or "")
             dumped: Any = codec.dump(result)
             if is_tool and "result" in dumped:  # The model sees aliases, which the codec drops.
                 dumped["result"] = _adapter(type(result)).dump_python(result, mode="json", by_alias=True)["result"]
@@ -377,11 +377,22 @@ def _keep_late_result(ctx: RunContext[Any], codec: Any, stored: dict[str, Any]) 
         running.late_results.append(ToolReturnPart(ctx.tool_name or "", content, ctx.tool_call_id or ""))
 
 
-async def _add_late_results(running: _AgentRun) -> None:
+def _keep_if_final(ctx: RunContext[Any], reply: ModelResponse | None) -> None:
+    """If a reply has used up a budget, the cancel comes before the agent gets it. A hook might have redacted it."""
+    if running := _RUNNING.get():
+        is_final = reply is not None and reply.text and not (reply.tool_calls or _has_model_hooks(ctx))
+        running.final_reply = reply if is_final else None
+
+
+async def _complete(turn: OpenTurn, running: _AgentRun) -> None:
     """Complete a cancelled turn before it is saved. That write would wait for the same threads."""
-    if (scope := running.loop.scope) and _loops.is_cancelled(scope) and not scope.inside:
+    turn.loop = running.loop
+    if not ((scope := running.loop.scope) and _loops.is_cancelled(scope)):
+        return
+    turn.reply = running.final_reply
+    if not scope.inside:
         await cast("Execution", scope.run.execution).cancellation.wait_for_threads(is_cleanup=True)
-        if isinstance(last := MESSAGES_TO_SAVE.get()()[-1], ModelRequest):
+        if isinstance(last := turn.new_messages()[-1], ModelRequest):
             last.parts = [*running.late_results, *last.parts]
 
 
@@ -409,6 +420,15 @@ def _place(ctx: RunContext[Any], call_id: str | None) -> JSON:
 
 def _has_tool_hooks(ctx: RunContext[Any]) -> bool:
     hooks = [hook for each in ctx.capabilities.values() for hook in (each.after_tool_execute, each.wrap_tool_execute)]
+    return _has_users_hook(hooks)
+
+
+def _has_model_hooks(ctx: RunContext[Any]) -> bool:
+    others = [each for each in ctx.capabilities.values() if type(each) is not TallystickDurability]
+    return _has_users_hook([hook for each in others for hook in (each.after_model_request, each.wrap_model_request)])
+
+
+def _has_users_hook(hooks: Iterable[object]) -> bool:
     return any(each.__module__ == Hooks.__module__ or not each.__module__.startswith("pydantic_ai.") for each in hooks)
 
 

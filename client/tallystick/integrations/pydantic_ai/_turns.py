@@ -6,19 +6,43 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from pydantic_ai import Conversation, capture_run_conversation
 from pydantic_ai.conversation_store import ConversationStore
-from pydantic_ai.messages import ModelMessage, repair_messages
+from pydantic_ai.messages import ModelMessage, ModelResponse, repair_messages
 
-from tallystick.integrations._loop_ends import check_cut_turn
+from tallystick.integrations._loop_ends import saves_cut_turn
+from tallystick.integrations._loops import Loop, is_cancelled
 from tallystick.integrations.pydantic_ai._cut_turns import save_rest
 from tallystick.runs.current import CURRENT
 
-MESSAGES_TO_SAVE: Final[ContextVar[Callable[[], list[ModelMessage]]]] = ContextVar("tallystick_turn", default=list)
-"""Returns the messages that the turn around the code would save after a cancel."""
+
+@dataclass
+class OpenTurn:
+    """What a block of `store.turn` would save after a cancel.
+
+    Attributes:
+        loop: that of the agent, if the cancel has reached it.
+        reply: the model's complete answer, which the agent may not have got before that cancel.
+    """
+
+    new_messages: Callable[[], list[ModelMessage]]
+    loop: Loop | None = None
+    reply: ModelResponse | None = None
+
+    def with_reply(self) -> list[ModelMessage]:
+        """Return the new messages, with the complete answer in place of the part that the agent has got."""
+        messages = self.new_messages()
+        if self.reply is None:
+            return messages
+        last = messages[-1]
+        reply = replace(self.reply, run_id=last.run_id, conversation_id=last.conversation_id)
+        return [*(messages[:-1] if last.kind == "response" else messages), reply]
+
+
+OPEN_TURN: Final[ContextVar[OpenTurn | None]] = ContextVar("tallystick_turn", default=None)
 
 
 @asynccontextmanager
@@ -30,15 +54,20 @@ async def open_turn(store: ConversationStore, conversation_id: str, scope: str |
         return made.messages[made.new_message_index :] if made and made.conversation_id == conversation_id else []
 
     with capture_run_conversation() as captured:
-        around = MESSAGES_TO_SAVE.get()
-        MESSAGES_TO_SAVE.set(new_messages)
+        around = OPEN_TURN.get()
+        OPEN_TURN.set(opened := OpenTurn(new_messages))
         try:
             yield await store.load(conversation_id, scope=scope) or Conversation(conversation_id=conversation_id)
         except asyncio.CancelledError:
-            has_calls = any(each.kind == "response" and each.tool_calls for each in new_messages())
-            if has_calls and captured.conversation and (caller := CURRENT.get()) and check_cut_turn(caller):
+            caller, messages = CURRENT.get(), opened.with_reply()
+            has_calls = any(each.kind == "response" and each.tool_calls for each in messages)
+            has_answer = any(each.kind == "response" and each.state == "complete" for each in messages[-1:])
+            is_needed = has_calls or (has_answer and is_cancelled(caller))
+            if is_needed and captured.conversation and caller and saves_cut_turn(caller):
                 turn = replace(captured.conversation, deferred_tool_requests=None)
-                await save_rest(caller, store, turn, repair_messages(new_messages()), scope)
+                await save_rest(caller, store, turn, repair_messages(messages), scope)
+                if opened.loop:
+                    opened.loop.unsaved.withdraw()
             raise
         finally:
-            MESSAGES_TO_SAVE.set(around)
+            OPEN_TURN.set(around)

@@ -1,0 +1,51 @@
+"""Warn of turns that have called tools, but have neither finished nor been saved when their run ends.
+
+A note is stored before a turn first calls each tool. So the warning needs no code to run when the turn is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick.runs.notes import DIVERGED, Note, Notes
+
+
+class UnsavedTurn:
+    """The notes of one turn. They have the kind that the readers of warnings list."""
+
+    def __init__(self, notes: Notes, identity: JSON) -> None:
+        self._notes, self._id = notes, digest_of(["unsaved turn", identity])
+
+    def add(self, who: str, label: str) -> None:
+        """Record that the turn is about to call a tool. The warning begins with `who`."""
+        if self._notes.get(DIVERGED, key := digest_of([self._id, label])) is None:
+            value = {"new": "", "turn": self._id, "who": who, "tool": label.removeprefix("tool/")}
+            self._notes.add(DIVERGED, key, value)
+
+    def withdraw(self) -> None:
+        """Record that the turn has finished, or that its conversation has its tool calls."""
+        if names := self._notes.drop(self._own()):
+            self._notes.add(DIVERGED, digest_of([*names]), {"new": "", "names": names})
+
+    def warnings(self) -> list[str]:
+        """Return the warning that is due if the turn gets no further, if any."""
+        return turn_warnings(each.value for each in self._own())
+
+    def _own(self) -> list[Note]:
+        return [each for each in self._notes.of_kind(DIVERGED) if each.value.get("turn") == self._id]
+
+
+def turn_warnings(values: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return a warning for each turn among the values of notes that haven't been withdrawn."""
+    turns: dict[tuple[str, str], set[str]] = {}
+    for each in values:
+        if "turn" in each:
+            turns.setdefault((each["turn"], each["who"]), set()).add(each["tool"])
+    return [
+        f"{who} stopped after it had asked for {', '.join(sorted(tools))}. That turn wasn't saved to a conversation, "
+        "so a model may ask again later. Retry the run if it has failed, or give the effect a step with once_per"
+        for (_, who), tools in turns.items()
+    ]

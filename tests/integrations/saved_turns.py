@@ -1,0 +1,101 @@
+"""A turn reaches its conversation, or its run has a warning. `DurableScenario` supplies `turn` and `conversation`."""
+
+import asyncio
+from contextlib import suppress
+from itertools import count
+
+import pytest
+
+import tallystick
+from tests.integrations.durable_scenario import INPUT_TOKENS, shown_output, simulate, world
+from tests.integrations.loop_checks import PROGRAM, execute, replayed
+from tests.simulated.workflows.harness import has_status
+from tests.wait import until
+
+
+@pytest.mark.slow
+class SavedTurns:
+    """Further tests for a `DurableScenario` whose adapter saves a turn at its end."""
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("text", "results"), [("hello", []), ("twice", ["booked 3", "booked 4"])])
+    def test_a_reply_that_uses_up_the_budget_is_saved(self, text, results):
+        async def scenario(_cluster, client):
+            turn = self.turn.with_options(budget={"input_tokens": INPUT_TOKENS * (len(results) + 1)})
+            async with client.worker(self.turn):
+                await has_status(run := await client.agent("ann").start(turn, text), "cancelled")
+                await self._say(client, "bye")
+            assert "".join(await shown_output(run)) == f"done: {text}"
+            texts = [each.text for each in await self.conversation(client, "ann") if each.text]
+            assert texts == [text, *results, f"done: {text}", "bye", "done: bye"]
+            assert not (await run.info()).warnings
+
+        simulate(scenario)
+
+    @pytest.mark.long
+    def test_a_cancel_at_any_time_after_the_reply_saves_it_once(self):
+        async def scenario(cluster, client, delay_ms):
+            async with client.worker(self.turn):
+                run = await client.agent("ann").start(self.turn, "hello")
+                while not world.finished:
+                    await cluster.sleep(0.002)
+                await cluster.sleep(delay_ms / 1000)
+                await asyncio.gather(run.cancel(), run.result(), return_exceptions=True)
+            assert [each.text for each in await self.conversation(client, "ann")] == ["hello", "done: hello"], delay_ms
+            return await run.status()
+
+        statuses = (simulate(scenario, delay_ms) for delay_ms in count(0, 2))
+        assert next(statuses) == "cancelled"
+        assert next(each for each in statuses if each != "cancelled") == "done"
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("text", ["wait", "buy"], ids=["in a tool", "at the approval"])
+    def test_a_forced_cancel_leaves_a_warning(self, text):
+        async def scenario(_cluster, client):
+            async with client.worker(self.turn):
+                run = await client.agent("ann").start(self.turn, text)
+                await (has_status(run, "waiting") if text == "buy" else until(lambda: world.bank))
+                assert not (await run.info()).warnings
+                await run.cancel(force=True)
+                (warning,) = (await run.info()).warnings
+            assert "agent 'bot' stopped after it had asked for pay." in warning
+
+        simulate(scenario)
+
+
+@pytest.mark.slow
+class InterruptedLoops:
+    """Further tests for `LoopChecks`."""
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("text", ["wait", "fail"], ids=["loses a race", "fails"])
+    def test_a_subagent_that_stops_after_a_payment_leaves_a_warning(self, text):
+        async def pay(amount: int) -> None:
+            agent = tallystick.current_run().agent
+            if amount == 3:
+                with suppress(ConnectionError, tallystick.GiveUp):
+                    await agent.first(turn=self.say(text), late=agent.sleep(20))
+
+        assert execute(lambda _: self.say("twice", pay=pay)) == "done: twice"
+        assert ["stopped after it had asked for pay." in each for each in PROGRAM["warnings"]] == [True]
+
+    def test_a_call_that_has_taken_its_key_is_finished_although_a_deploy_adds_its_approval(self):
+        async def scenario(cluster, client):
+            async with client.worker(replayed, grace_s=0):
+                run = await client.agent("ann").start(replayed)
+                await until(lambda: -5 in world.bank.values())
+                await cluster.sleep(1)
+            async with client.worker(replayed):
+                assert await run.result(timeout_s=100) == "done: buy"
+            assert [world.begun[key] for key in world.bank] == [1, 1, 2]
+            assert not (await run.info()).warnings
+
+        PROGRAM["body"] = lambda _: self.say("buy", asks=bool(world.bank))
+        simulate(scenario)
+
+    def test_a_tool_that_tallystick_refuses_fails_the_run(self):
+        async def pay(amount: int) -> None:
+            await tallystick.current_run().agent.compact(before=amount)
+
+        with pytest.raises(Exception, match=r"a workflow can use agent\.compact"):
+            execute(lambda _: self.pay_once(pay))
