@@ -3,7 +3,7 @@
 import pytest
 
 from tallystick.integrations.langgraph import TallystickSaver
-from tests.integrations.durable_scenario import pay, refund, simulate
+from tests.integrations.durable_scenario import INPUT_TOKENS, pay, refund, simulate
 from tests.integrations.langgraph.graphs import thread
 from tests.integrations.langgraph.test_run_graph import Model, chat, deploy
 from tests.simulated.workflows.harness import has_status
@@ -46,3 +46,17 @@ def test_a_cancel_says_what_may_have_happened(text, inner_text, warning, result)
 
     deploy(graph := bot(pay))
     simulate(scenario)
+
+
+def test_the_next_turn_has_a_reply_that_has_used_up_the_budget():
+    async def scenario(_cluster, client):
+        async with client.worker(chat):
+            for text in "abc":
+                run = await client.agent("ann").start(chat.with_options(budget={"input_tokens": INPUT_TOKENS}), text)
+                await has_status(run, "cancelled")
+            await (await client.agent("ann").start(chat, "d")).result()
+        state = await graph.copy({"checkpointer": TallystickSaver(client)}).aget_state(thread("ann"))
+        return [each.text for each in state.values["messages"]]
+
+    deploy(graph := bot())
+    assert simulate(scenario) == ["a", "done: a", "b", "done: b", "c", "done: c", "d", "done: d"]

@@ -492,7 +492,10 @@ class _Turn:
                 await self._saver.aput_writes(newest.config, [(_FINISHED, call_id)], digest_of([task, call_id]))
 
     async def _with_tool_results(self, given: Any) -> Any:
-        """Add results for the tool calls that an unfinished turn has left open, since models refuse such calls."""
+        """Add results for the tool calls that an unfinished turn has left open, since models refuse such calls.
+
+        Also add an answer that lacks only its checkpoint, since new input would discard it.
+        """
         try:
             newest = await self._state()
         except TallystickError:
@@ -508,7 +511,9 @@ class _Turn:
         missing = partial(_missing_results, ended=ended, text=_NOT_MADE if is_unapproved else NO_RESULT)
         for name, messages in (await self._state(self._start)).values.items():  # This lacks the results of its tasks.
             is_added_to = isinstance(messages, list) and not isinstance(self._graph.channels[name], LastValue)
-            if is_added_to and (results := missing(messages, newest.values[name][len(messages) :])):
+            pending = newest.values[name][len(messages) :] if is_added_to else []
+            is_answer = not newest.next and all(isinstance(each, AIMessage) and not each.tool_calls for each in pending)
+            if is_added_to and (results := missing(messages, pending) + (pending if is_answer else [])):
                 own = dict(given).get(name, [])
                 given = {**dict(given), name: results + (own if isinstance(own, list) else [own])}
         return given
