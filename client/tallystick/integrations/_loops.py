@@ -223,7 +223,7 @@ class Loop:
         elif label == f"model/{self.name}":
             self.tool_calls.check_reached()
         if is_tool and self.scope and not self.has_begun(label, place):
-            self.unsaved.add(f"agent {self.name!r}", label)
+            self.unsaved.add(f"agent {self.name!r}", label, self._first_name(label, place))
 
         async def attempt() -> Any:
             _scope().may_suspend = (may_suspend or is_tool) and outer.may_suspend

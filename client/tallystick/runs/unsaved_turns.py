@@ -10,7 +10,7 @@ from typing import Any
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.runs.notes import DIVERGED, Note, Notes
+from tallystick.runs.notes import DIVERGED, KEPT, Note, Notes
 
 
 class UnsavedTurn:
@@ -19,15 +19,20 @@ class UnsavedTurn:
     def __init__(self, notes: Notes, identity: JSON) -> None:
         self._notes, self._id = notes, digest_of(["unsaved turn", identity])
 
-    def add(self, who: str, label: str) -> None:
-        """Record that the turn is about to call a tool. The warning begins with `who`."""
+    def add(self, who: str, label: str, call: str = "") -> None:
+        """Record that the turn is about to call a tool, in the step named `call`. The warning begins with `who`."""
         if self._notes.get(DIVERGED, key := digest_of([self._id, label])) is None:
-            value = {"new": "", "turn": self._id, "who": who, "tool": label.removeprefix("tool/")}
+            value = {"new": "", "turn": self._id, "who": who, "tool": label.removeprefix("tool/"), "call": call}
             self._notes.add(DIVERGED, key, value)
 
     def withdraw(self) -> None:
         """Record that the turn has finished, or that its conversation has its tool calls."""
-        if names := self._notes.drop(self._own()):
+        if not (own := self._own()):
+            return
+        # If a person has let a renamed agent keep the calls of its earlier name, it answers for those too.
+        kept = {each.value["stored"] for each in self._notes.of_kind(KEPT) if "stored" in each.value}
+        former = [each for each in self._notes.of_kind(DIVERGED) if each.value.get("call") in kept]
+        if names := self._notes.drop([*own, *former]):
             self._notes.add(DIVERGED, digest_of([*names]), {"new": "", "names": names})
 
     def warnings(self) -> list[str]:

@@ -195,6 +195,7 @@ async def tool_of_renamed_agent(_):
     with open_loop(code.prompt) as loop:
         await loop.call(f"model/{loop.name}", 1, lambda: asyncio.sleep(0), ONE_ATTEMPT)
         await loop.call("tool/charge", 1, charge, ONE_ATTEMPT, is_tool=True)
+        loop.unsaved.withdraw()
 
 
 @pytest.mark.parametrize(
