@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, cast
@@ -96,7 +97,7 @@ class Notes:
         self.retried_failures: list[tuple[int, float]] = []
         self._run = run
         self._log = log
-        self._notes: dict[tuple[str, str], Note] = {}
+        self._by_kind: dict[str, dict[str, Note]] = defaultdict(dict)
         self._unwritten: dict[Note, None] = {}
         self._writing = asyncio.Lock()
         self._last_number = 0
@@ -113,28 +114,31 @@ class Notes:
                 value = cast("dict[str, Any]", stored.result)
                 found.append(Note(step.name, _KINDS[label], key, value, seq=step.ended_seq, was_sent=True))
         forgotten = {name: note.seq for note in found if note.kind != OBJECT for name in note.value.get("names", ())}
-        self._notes = {(note.kind, note.key): note for note in found if note.name not in forgotten}
+        self._by_kind.clear()
+        for note in found:
+            if note.name not in forgotten:
+                self._by_kind[note.kind][note.key] = note
         failures = (note for note in found if note.kind == FAILURE and note.name in forgotten)
         self.retried_failures = [(note.seq, forgotten[note.name]) for note in failures]
         return found
 
     def get(self, kind: str, key: str) -> Note | None:
         """Return a note, or None."""
-        return self._notes.get((kind, key))
+        return self._by_kind[kind].get(key)
 
     def of_kind(self, kind: str) -> list[Note]:
         """Return the notes of a kind."""
-        return [note for note in self._notes.values() if note.kind == kind]
+        return list(self._by_kind[kind].values())
 
     def named(self, names: Collection[str]) -> list[Note]:
         """Return those of these notes that still hold."""
-        return [note for note in self._notes.values() if note.name in names]
+        return [note for kind in _KINDS.values() for note in self.of_kind(kind) if note.name in names]
 
     def add(self, kind: str, key: str, value: dict[str, Any], cause: str = "") -> Note:
         """Make a note, which the next call of `write` stores. `key` is a digest."""
         self._last_number += 1
         note = Note(call_name(self._run, NOTE + kind, key, self._last_number), kind, key, value, cause)
-        self._notes[kind, key] = note
+        self._by_kind[kind][key] = note
         self._unwritten[note] = None
         return note
 
@@ -169,8 +173,8 @@ class Notes:
         """Stop using notes. Return the names that a later note must list under "names" to withdraw them."""
         names = []
         for note in notes:
-            if self._notes.get((note.kind, note.key)) is note:
-                del self._notes[note.kind, note.key]
+            if self.get(note.kind, note.key) is note:
+                del self._by_kind[note.kind][note.key]
                 if note.kind == FAILURE and note.seq:
                     self.retried_failures.append((note.seq, math.inf))
             self._unwritten.pop(note, None)

@@ -21,9 +21,10 @@ class UnsavedTurn:
 
     def add(self, who: str, label: str, call: str = "") -> None:
         """Record that the turn is about to call a tool, in the step named `call`. The warning begins with `who`."""
-        if self._notes.get(DIVERGED, key := digest_of([self._id, label])) is None:
-            value = {"new": "", "turn": self._id, "who": who, "tool": label.removeprefix("tool/"), "call": call}
-            self._notes.add(DIVERGED, key, value)
+        own, tool = self._own(), label.removeprefix("tool/")
+        if all(each.value["tool"] != tool for each in own):
+            value = {"new": "", "turn": self._id, "who": who, "tool": tool, "call": call}
+            self._notes.add(DIVERGED, digest_of([self._id, len(own)]), value)
 
     def withdraw(self) -> None:
         """Record that the turn has finished, or that its conversation has its tool calls."""
@@ -31,7 +32,7 @@ class UnsavedTurn:
             return
         # If a person has let a renamed agent keep the calls of its earlier name, it answers for those too.
         kept = {each.value["stored"] for each in self._notes.of_kind(KEPT) if "stored" in each.value}
-        former = [each for each in self._notes.of_kind(DIVERGED) if each.value.get("call") in kept]
+        former = [each for each in self._notes.of_kind(DIVERGED) if each.value.get("call") in kept] if kept else []
         if names := self._notes.drop([*own, *former]):
             self._notes.add(DIVERGED, digest_of([*names]), {"new": "", "names": names})
 
@@ -40,7 +41,10 @@ class UnsavedTurn:
         return turn_warnings(each.value for each in self._own())
 
     def _own(self) -> list[Note]:
-        return [each for each in self._notes.of_kind(DIVERGED) if each.value.get("turn") == self._id]
+        own: list[Note] = []
+        while note := self._notes.get(DIVERGED, digest_of([self._id, len(own)])):
+            own.append(note)
+        return own
 
 
 def turn_warnings(values: Iterable[Mapping[str, Any]]) -> list[str]:
