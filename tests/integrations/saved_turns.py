@@ -32,6 +32,17 @@ class SavedTurns:
 
         simulate(scenario)
 
+    def test_the_model_learns_that_an_interrupted_tool_may_have_had_its_effect(self):
+        async def scenario(_cluster, client):
+            async with client.worker(self.turn):
+                run = await client.agent("ann").start(self.turn, "wait")
+                await until(lambda: world.bank)
+                await run.cancel()
+                await has_status(run, "cancelled")
+            assert any("may or may not have happened" in each.text for each in await self.conversation(client, "ann"))
+
+        simulate(scenario)
+
     @pytest.mark.long
     def test_a_cancel_at_any_time_after_the_reply_saves_it_once(self):
         async def scenario(cluster, client, delay_ms):

@@ -11,10 +11,10 @@ from typing import Final
 
 from pydantic_ai import Conversation, capture_run_conversation
 from pydantic_ai.conversation_store import ConversationStore
-from pydantic_ai.messages import ModelMessage, ModelResponse, repair_messages
+from pydantic_ai.messages import ModelMessage, ModelResponse, ToolReturnPart, repair_messages
 
 from tallystick.integrations._loop_ends import saves_cut_turn
-from tallystick.integrations._loops import Loop, is_cancelled
+from tallystick.integrations._loops import NO_RESULT, Loop, is_cancelled
 from tallystick.integrations.pydantic_ai._cut_turns import save_rest
 from tallystick.runs.current import CURRENT
 
@@ -65,9 +65,19 @@ async def open_turn(store: ConversationStore, conversation_id: str, scope: str |
             is_needed = has_calls or (has_answer and is_cancelled(caller))
             if is_needed and captured.conversation and caller and saves_cut_turn(caller):
                 turn = replace(captured.conversation, deferred_tool_requests=None)
-                await save_rest(caller, store, turn, repair_messages(messages), scope)
+                await save_rest(caller, store, turn, _with_all_results(messages), scope)
                 if opened.loop:
                     opened.loop.unsaved.withdraw()
             raise
         finally:
             OPEN_TURN.set(around)
+
+
+def _with_all_results(messages: list[ModelMessage]) -> list[ModelMessage]:
+    """Give each open tool call a result. Pydantic AI's own text suggests that the call had no effect."""
+    repaired = repair_messages(messages)
+    for message in repaired:
+        for part in message.parts:
+            if isinstance(part, ToolReturnPart) and part.outcome == "interrupted":
+                part.content = NO_RESULT
+    return repaired
