@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cached_property
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import NotFound
@@ -35,28 +35,39 @@ class CutWaits:
     def __init__(self, run: Run, people: Questions, suspension: Suspension, cancellation: Cancellation) -> None:
         self._agent, self._notes, self._people = run.agent[1], run.replay.notes, people
         self._suspension, self._cancellation = suspension, cancellation
-        self._followed: WeakSet[Scope] = WeakSet()
+        self._followed: WeakKeyDictionary[Scope, bool] = WeakKeyDictionary()
+        """For each attempt, whether it began after the run's cancel."""
         self._left: WeakSet[Scope] = WeakSet()
         self._awaited = Counter[str]()
         self._withdrawing = asyncio.Lock()
 
     @contextmanager
     def following(self, scope: Scope) -> Iterator[None]:
-        """Let the block be an attempt at a step whose waits end with it. The run's cancel ends them by itself."""
-        is_cleanup, is_cut = self._cancellation.is_delivered, False
-        self._followed.add(scope)
+        """Let the block be an attempt at a step whose waits end with it."""
+        self._followed[scope], is_cut = self._cancellation.is_delivered, False
         try:
             yield
-        except asyncio.CancelledError:
-            is_cut = True
+        except (Exception, asyncio.CancelledError) as error:
+            is_cut = not isinstance(error, TimeoutError)  # A question stays open after its own timeout.
             raise
         finally:
-            if is_cleanup == self._cancellation.is_delivered and not self._suspension.over.done():
-                self._leave(scope, is_cut=is_cut)
+            if self.end_waits(scope, is_cut=is_cut):
+                self._leave_questions(scope, is_cut=is_cut)
+
+    def end_waits(self, scope: Scope, *, is_cut: bool) -> bool:
+        """End the waits of the threads in a scope. Return False if the run's cancel or suspension sees to that."""
+        is_cleanup = any(self._followed.get(each) for each in scope.chain)
+        if self._suspension.over.done() or (self._cancellation.is_delivered and not is_cleanup):
+            return False
+        self._left.add(scope)
+        self._suspension.interrupt(
+            Cancelled(), lambda wait: scope in _around_thread(wait.inner_call) and (is_cut or not wait.is_at_limit)
+        )
+        return True
 
     def check_may_wait(self, call: Call | None) -> None:
         """Raise `Cancelled` in a thread that has outlived its step."""
-        if not self._left.isdisjoint(_around_thread(call)):
+        if any(each in self._left for each in _around_thread(call)):
             raise Cancelled
 
     @asynccontextmanager
@@ -66,7 +77,7 @@ class CutWaits:
             self._awaited[question_id] += 1
         try:
             chain = call.caller.scope.chain
-            if call.is_question and not self._followed.isdisjoint(chain):
+            if call.is_question and any(each in self._followed for each in chain):
                 # A question that loses a race by itself stays open for the next equal one.
                 races = [each.race for scope in chain[:-1] for each in contestants_in(scope)]
                 races = [each for each in races if not self._notes.get(WINNER, each)]
@@ -95,11 +106,7 @@ class CutWaits:
             value["names"] = self._notes.drop(filter(None, [old]))
             self._questions[question_id] = self._notes.add(BEGUN, digest_of(["awaits", question_id]), value)
 
-    def _leave(self, scope: Scope, *, is_cut: bool) -> None:
-        self._left.add(scope)
-        self._suspension.interrupt(
-            Cancelled(), lambda wait: scope in _around_thread(wait.inner_call) and (is_cut or not wait.is_at_limit)
-        )
+    def _leave_questions(self, scope: Scope, *, is_cut: bool) -> None:
         for question_id, note in list(self._questions.items()):
             if scope.id not in note.value["steps"] or note.value["is_cut"]:
                 continue

@@ -15,6 +15,7 @@ from tests.integrations.durable_scenario import INPUT_TOKENS, pay, simulate, wor
 from tests.integrations.langgraph.test_run_graph import Model, answer_next, charge, deploy, job, outcome, sequence
 from tests.integrations.loop_checks import ENDINGS, check_blocking_tool, execute
 from tests.simulated.workflows.harness import has_status
+from tests.wait import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -190,6 +191,34 @@ async def test_a_blocking_tool_can_ask(endpoints, namespace, ending):
         return run_graph(agent, sequence(lambda: tool(function).ainvoke({"amount": 2})), {"log": []})
 
     await check_blocking_tool(endpoints, namespace, call, ending)
+
+
+@pytest.mark.long
+async def test_a_blocking_tool_stops_waiting_when_its_subgraph_loses_a_race(endpoints, namespace):
+    @tool
+    def refund() -> bool:
+        """Refund the order."""
+        return tallystick.current_run().agent.ask("Refund?")
+
+    @tallystick.step
+    async def asked():
+        await until(lambda: anext(client.questions(), None))
+
+    async def race():
+        inner = sequence(lambda: refund.ainvoke({}))
+        return (await tallystick.current_run().agent.first(inner=inner.ainvoke({"log": []}), asked=asked()))[0]
+
+    @tallystick.step
+    async def listed():
+        return [each.value async for each in client.questions()]
+
+    @tallystick.workflow
+    async def racing(agent):
+        return await run_graph(agent, sequence(race, listed), {"log": []})
+
+    async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(racing):
+        run = await client.agent("ann").start(racing)
+        assert await run.result(timeout_s=WITHIN_S) == {"log": ["asked", []]}
 
 
 def test_runs_with_equal_prompts_for_two_customers_do_not_swap():

@@ -555,6 +555,8 @@ class GraphTasks(BaseCallbackHandler):
 
         def end() -> None:
             suspension.count_call(part.outer, -1)
+            if is_cancel:
+                self._execution.waits.cuts.end_waits(scope, is_cut=True)
             if isinstance(error, ParentCommand | None):
                 self.answers.check_end(scope, part.label)
                 self._unsaved(scope.inside).withdraw()
