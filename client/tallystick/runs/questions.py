@@ -401,6 +401,8 @@ class Questions:
         name = question_log(agent, question_id)
         log = self._agent(name)
         state, revision = await self._state(log, question_id)
+        if timeout_s == 0 and _ANSWER not in state:  # Before Python 3.11.3, a timeout fails in a cancelled task.
+            raise TimeoutError
         async with asyncio.timeout(timeout_s if _ANSWER not in state else None):
             while _ANSWER not in state:
                 await self._next_event(name, revision)

@@ -92,8 +92,7 @@ class CutWaits:
         while question_id := next(filter(self._is_futile, self._questions), None):
             async with self._withdrawing:
                 if self._is_futile(question_id):
-                    # Before Python 3.11.3, a timeout in the cleanup of a cancelled task raises `CancelledError`.
-                    await asyncio.create_task(self._withdraw(question_id))
+                    await self._withdraw(question_id)
 
     @cached_property
     def _questions(self) -> dict[str, Note]:
