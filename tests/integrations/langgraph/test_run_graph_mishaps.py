@@ -1,5 +1,6 @@
 """`run_graph` after bad values, failing edges and deploys, and with work that LangGraph leaves running."""
 
+import asyncio
 import inspect
 import threading
 
@@ -288,6 +289,43 @@ async def test_a_check_reports_a_removed_approval(ann, kind):
     assert [await passes("pay"), await passes("pay", "book"), await passes()] == [True, True, False]
     assert kind == "per_call" or not await passes("book")
     assert not EVENTS
+
+
+async def test_a_tool_that_is_removed_during_its_approval_fails_the_check_and_the_run(ann):
+    def graph(*tools):
+        middleware = [HumanInTheLoopMiddleware({"pay": True})]
+        return create_agent(Script(replies=[calling("pay")]), tools, middleware=middleware)
+
+    await suspended(run := await start(ann, graph(pay, book)))
+    DEPLOYED["graph"] = graph(pay)
+    assert (await ann.client.check_runs(mishap))[0].is_unchanged
+    DEPLOYED["graph"] = graph(book)
+    assert "calls the tool 'pay'" in (await ann.client.check_runs(mishap))[0].problem
+    async for question in ann.client.questions():
+        await ann.client.answer(question.id, {"decisions": [{"type": "approve"}]})
+    with pytest.raises(tallystick.Invalid, match="calls the tool 'pay'"):
+        await run.result(timeout_s=60)
+
+
+async def test_an_error_does_not_wait_for_a_tool_that_begins_to_ask_beside_it(ann, monkeypatch):
+    monkeypatch.setattr("tallystick.integrations.langgraph.graph_tasks._SETTLE_S", 3600)
+    has_failed = asyncio.Event()
+
+    @tool
+    async def broken() -> None:
+        """Fail at once."""
+        has_failed.set()
+        raise ConnectionError
+
+    @tool
+    async def confirm() -> bool:
+        """Ask a person."""
+        await has_failed.wait()
+        return await tallystick.current_run().agent.ask("May I?")
+
+    run = await start(ann, create_agent(Script(replies=[calling("broken", "confirm")]), [broken, confirm]))
+    with pytest.raises(ConnectionError):
+        await run.result(timeout_s=60)
 
 
 async def test_an_error_of_middleware_does_not_repeat_its_tool(ann):

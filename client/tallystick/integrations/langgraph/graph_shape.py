@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final, TypeAlias
 
+from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.checkpoint.base import Checkpoint, CheckpointTuple
 from langgraph.checkpoint.serde.types import TASKS
 from langgraph.constants import START
@@ -11,7 +12,7 @@ from langgraph.graph.state import CompiledStateGraph
 from langgraph.types import Send
 
 Shape: TypeAlias = dict[str, dict[str, Any]]
-"""For `START` and each node, its `next` nodes, the `joins` that it waits for, and the `inner` shape of its subgraph."""
+"""For `START` and each node, its `next` nodes, the `joins` that it waits for, its `tools` and its `inner` subgraph."""
 
 DEPLOY_EARLIER: Final = "Deploy the earlier graph and retry the run, or send the message again in a new run"
 _DUE: Final = "branch:to:"
@@ -29,10 +30,12 @@ def shape_of(graph: object) -> Shape:
     for name, own in ends.items():
         own.update(end for each in builder.branches.get(name, {}).values() for end in (each.ends or {}).values())
     inner = {**{name: node.runnable for name, node in builder.nodes.items()}, **dict(graph.get_subgraphs())}
+    tools = {name: sorted(getattr(node.runnable, "tools_by_name", ())) for name, node in builder.nodes.items()}
     return {
         name: {
             "next": sorted(own & ends.keys()),
             "joins": [list(starts) for starts, end in joins if end == name],
+            "tools": tools.get(name, []),
             "inner": shape_of(inner.get(name)),
         }
         for name, own in ends.items()
@@ -43,6 +46,19 @@ def due_nodes(found: CheckpointTuple | None) -> set[str]:
     """Return the nodes at which a checkpoint continues, and those to which its finished tasks lead."""
     values = _values(found) if found else []
     return _sent_to(values) | {name.removeprefix(_DUE) for name, _ in values if name.startswith(_DUE)}
+
+
+def lost_tools(found: CheckpointTuple | None, old: Shape, new: Shape) -> set[str]:
+    """Return the tools that only the old graph has, and whose calls in the last reply still lack their results."""
+    had, has = ({tool for node in shape.values() for tool in node["tools"]} for shape in (old, new))
+    calls: dict[str, dict[str | None, str]] = {}
+    for channel, value in _values(found) if found else []:
+        for message in value if isinstance(value, list) else [value]:
+            if isinstance(message, AIMessage):
+                calls[channel] = {each["id"]: each["name"] for each in message.tool_calls}
+            elif isinstance(message, ToolMessage):
+                calls.get(channel, {}).pop(message.tool_call_id, None)
+    return {name for each in calls.values() for name in each.values()} & (had - has)
 
 
 def skips_node(found: CheckpointTuple, after: Checkpoint) -> bool:

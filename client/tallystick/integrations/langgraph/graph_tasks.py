@@ -54,6 +54,7 @@ from tallystick.workflows.execution import Execution
 from tallystick.workflows.values import Suspended
 
 _NS: Final = "langgraph_checkpoint_ns"
+_LOOK_AGAIN_S: Final = 0.5
 _SETTLE_S: Final = 60.0
 """How long an error or interrupt waits for the work beside it."""
 _TASK_IDS: Final = re.compile(r":[^|]*")
@@ -222,8 +223,10 @@ class GraphTasks(BaseCallbackHandler):
             if not isinstance(error, GraphBubbleUp):
                 beside += [each for each in [*self._open.values()] if each.outer is part.outer]
             runners = {each.runner for each in beside if each and each.runner} - {own}
-            if runners and not self._execution.suspension.waits:
-                await asyncio.wait(runners, timeout=_SETTLE_S)
+            suspension, now_s = self._execution.suspension, self._run.loop.time
+            until_s = now_s() + (0 if suspension.waits else _SETTLE_S)
+            while runners and now_s() < until_s and not any(each.question for each in suspension.waits):
+                _, runners = await asyncio.wait(runners, timeout=_LOOK_AGAIN_S)
 
     def check_input(self, ns: str, found: CheckpointTuple | None, run_id: UUID, given: object) -> None:
         """Refuse to continue a subgraph with the input of another. LangGraph knows them only by their order."""

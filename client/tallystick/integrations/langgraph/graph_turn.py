@@ -48,7 +48,14 @@ from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_approvals import check_approvals
-from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, Shape, change_at, due_nodes, shape_of
+from tallystick.integrations.langgraph.graph_shape import (
+    DEPLOY_EARLIER,
+    Shape,
+    change_at,
+    due_nodes,
+    lost_tools,
+    shape_of,
+)
 from tallystick.integrations.langgraph.graph_tasks import (
     GraphTasks,
     HoldingStarts,
@@ -468,10 +475,12 @@ class _Turn:
 
     async def _check_nodes(self, config: RunnableConfig, old: Shape, new: Shape) -> None:
         """LangGraph would skip a due node that a deploy has removed, and follow new edges to finished nodes."""
-        due = set() if old == new else due_nodes(await self._saver.aget_tuple(config))
+        due = due_nodes(found := None if old == new else await self._saver.aget_tuple(config))
         for name in sorted(due):
             if change := change_at(name, old, new):
                 raise Invalid(f"this turn has stopped at the node {name!r}, which {change}. {DEPLOY_EARLIER}")
+        if due and (lost := lost_tools(found, old, new)):  # Only the model would learn that the call wasn't made.
+            raise Invalid(f"this turn calls the tool {min(lost)!r}, which the graph no longer has. {DEPLOY_EARLIER}")
         if inner := {name for name in due & old.keys() if old[name]["inner"]}:
             for task in (await self._graph.aget_state(config)).tasks:
                 if task.name in inner and isinstance(task.state, dict):
