@@ -246,6 +246,29 @@ class DurableScenario:
 
         simulate(scenario)
 
+    @pytest.mark.slow
+    def test_the_approval_of_a_cancelled_turn_is_withdrawn_before_its_cleanup(self):
+        turn = self.turn.function
+
+        @tallystick.workflow(strict=True)
+        async def tidy(agent):
+            try:
+                await turn(agent, "buy")
+            finally:
+                await agent.ask("Tidy up?")
+
+        async def scenario(cluster, client):
+            async with client.worker(tidy):
+                await has_status(run := await client.agent("ann").start(tidy), "waiting")
+                await run.cancel()
+                await cluster.sleep(10)
+                (question,) = [each async for each in client.questions()]
+                assert question.value == "Tidy up?"
+                await client.answer(question.id, value=True)
+                await has_status(run, "cancelled")
+
+        simulate(scenario)
+
     @pytest.mark.long
     def test_a_retry_asks_again_for_an_approval_that_has_timed_out(self):
         turn = self.turn.function

@@ -81,7 +81,8 @@ class CutWaits:
                 # A question that loses a race by itself stays open for the next equal one.
                 races = [each.race for scope in chain[:-1] for each in contestants_in(scope)]
                 races = [each for each in races if not self._notes.get(WINNER, each)]
-                self._note(question_id, asked=asked_key, steps=[each.id for each in chain], races=races, is_cut=False)
+                steps, is_cleanup = [each.id for each in chain], self._cancellation.is_delivered
+                self._note(question_id, asked=asked_key, steps=steps, races=races, is_cleanup=is_cleanup, is_cut=False)
                 await self._notes.write()
             yield
         finally:
@@ -117,7 +118,9 @@ class CutWaits:
     def _is_futile(self, question_id: str) -> bool:
         if (note := self._questions.get(question_id)) is None or self._awaited[question_id]:
             return False
-        return bool(note.value["is_cut"]) or any(self._notes.get(WINNER, each) for each in note.value["races"])
+        if note.value["is_cut"] or (self._cancellation.is_delivered and not note.value["is_cleanup"]):
+            return True
+        return any(self._notes.get(WINNER, each) for each in note.value["races"])
 
     async def _withdraw(self, question_id: str) -> None:
         try:
