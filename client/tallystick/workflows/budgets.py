@@ -30,7 +30,7 @@ def budget_warnings(run: workflow_pb2.RunInfo) -> list[str]:
     """Return a warning for each figure of a budget that could not have stopped its run."""
     return [
         f"run {run.id} of agent {run.agent} has a budget for {name!r}, but ended without reporting that figure. "
-        "Pass it to tallystick.usage, or correct its name"
+        "If the run has spent anything, pass the figure to tallystick.usage, or correct its name"
         for name in run.unreported
     ]
 
