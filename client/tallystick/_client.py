@@ -30,6 +30,7 @@ from tallystick._rpc.watch import watch
 from tallystick._shared.calls import ClientCalls
 from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick._shared.paged_read import PagedRead
+from tallystick._shared.rate_spacing import RateSpacing
 from tallystick._util.extras import install_advice
 from tallystick._util.shield import shield
 from tallystick.access import Access
@@ -116,6 +117,7 @@ class Client:
         calls = kind(pool, timeout_s=timeout_s, runtime=runtime, token=bearer)
         calls.versions, calls.trackers, calls.store_keys = versions, _trackers(observe), keys
         calls.running_steps, calls.contexts_session = KeyedLocks(), Session()
+        calls.rate_spacing = RateSpacing()
         calls.guard, calls.has_previews = _guard_of(entries, calls, redact=redact), previews
         calls.before_write = None if calls.guard is None else calls.guard.request
         self._secret_entries = entries

@@ -20,7 +20,7 @@ LIMIT_PERIOD_S: Final = 366 * 86400
 """The longest `per_s` of a `Limit`, and the longest time between two of its permits."""
 
 RATE_GRANT_MS: Final = 1000
-"""A permit of a `Limit` with a rate is void unless it is used within this time."""
+"""A permit of a `Limit` with a rate is void unless it is taken within this time."""
 
 PERMIT_THREAD_S: Final = 600
 """How long an attempt that has failed or timed out keeps its permit for a thread that it has started."""
@@ -35,6 +35,10 @@ class Limit:
 
     Pass it to `tallystick.step` or `Agent.limit`. Limits with the same name share their permits, and each request is
     judged by the numbers of the code that makes it.
+
+    A call can begin up to about two seconds after its grant, for example when its worker has just started. Each client
+    therefore also spaces its own calls. Calls can still begin together if they are on different workers, or if a
+    blocked event loop or a slow write delays them after that, so declare a lower rate than the provider allows.
 
     Example:
         OPENAI = tallystick.Limit("openai", concurrency=5, rate=290, per_s=60)

@@ -303,13 +303,23 @@ class Permits:
                 wait = self._wait(permit, call, look, answer)
                 await (place.lend_during(wait, permit, is_behind_block=answer.is_behind_block) if place else wait)
         elif answer.state == pb.PERMIT_STATE_HELD:
-            permit.is_held = not permit.is_over
             if permit.limit.rate and self._calls.runtime.clock() - sent_s > RATE_GRANT_MS / 1000:
                 warn_once(
                     f"a permit of limit {permit.limit.name!r} took more than a second to arrive, so its call waits for "
                     "another one. Check for a slow store, a slow network or a blocked event loop"
                 )
                 self._give_up(permit)
+                return
+            if permit.limit.rate and not (permit.is_over or self._run.replay.skips_pauses):
+                unit_s = permit.limit.per_s / permit.limit.rate
+                if delay_s := self._calls.rate_spacing.reserve(permit.queue, permit.units, unit_s):
+                    await self._delay(call, delay_s)
+            permit.is_held = not permit.is_over
+
+    async def _delay(self, _call: Call, delay_s: float, /) -> None:
+        """Wait briefly with a permit that has been granted. The run keeps its worker."""
+        await asyncio.sleep(delay_s)
+        self._run.check_running()
 
     async def _ask(self, permit: Permit, around: Sequence[int]) -> pb.PermitResponse:
         limit, writer, was_sent = permit.limit, self._writer, False

@@ -141,6 +141,11 @@ class WorkflowPermits(Permits):
             self._wakeable.discard(wait)
         await self._continue(call)
 
+    async def _delay(self, call: Call, delay_s: float, /) -> None:
+        self._cancellation.rests(call)
+        await super()._delay(call, delay_s)
+        await self._continue(call)
+
     async def _look_if_awake(self, look: Look) -> None:
         """Open no stream for a run that is suspended at once, as each run of a backlog is."""
         with suppress(Suspended):

@@ -679,3 +679,21 @@ async def test_waiters_get_the_numbers_of_a_deploy(cluster, client, monkeypatch,
     async with client.worker(with_deployed_numbers):
         await results([*runs, await client.agent("new").start(with_deployed_numbers)])
     assert [round(each) for each in gaps()] == expected_gaps
+
+
+@simulated()
+async def test_turns_that_a_busy_worker_takes_together_are_spaced_again(cluster, client):
+    @tallystick.step(limit=Limit("brisk", rate=10))
+    async def brisk():
+        happened.append((now(), 1))
+
+    @tallystick.workflow
+    async def delayed(agent):
+        await asyncio.sleep(-now() % 0.5)  # The replays end together, twice a second.
+        await brisk()
+
+    runs = [await client.agent(f"a{n}").start(delayed) for n in range(20)]
+    async with client.worker(delayed, concurrency=20):
+        await results(runs)
+    assert min(gaps()) > 0.09
+    assert sum(gaps()) < 2.6
