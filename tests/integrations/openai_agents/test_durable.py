@@ -375,6 +375,7 @@ def test_an_agent_without_the_adapter_gets_no_key_in_a_step(caplog):
     execute(lambda _: shop())
     assert not world.bank
     assert "share one key" in caplog.text
+    assert ["share one key" in each for each in PROGRAM["warnings"]] == [True]
 
 
 @pytest.mark.long(keep=1)
