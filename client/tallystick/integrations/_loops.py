@@ -60,6 +60,7 @@ ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 HOOK_WARNING: Final = "hooks get the result of the tool {!r} as stored JSON or text, not as its object. Return JSON"
 REFUSED: Final = "This tool call was refused, and has not been made."
 NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
+NOT_MADE: Final = "The turn ended before this call was approved, so it has not been made."
 UNRELEASED: Final = "This call has finished, but the turn ended before its result was released."
 
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
@@ -258,6 +259,12 @@ class Loop:
     def has_begun(self, label: str, place: JSON) -> bool:
         """Return whether an earlier execution has stored this call, with or without its result."""
         return self._stored(label, place) is not None
+
+    def may_have_called(self, tool: str, place: JSON) -> bool:
+        """Return whether an earlier execution has got past the approval of this tool call, or needed none."""
+        asked, label = self._stored(f"approval/{tool}", place), f"tool/{tool}"
+        was_answered = bool(asked and asked.step and asked.step.is_completed)
+        return was_answered or self.has_begun(label, place) or has_taken_key(_scope(), self._first_name(label, place))
 
     def _stored(self, label: str, place: JSON) -> StoredCall | None:
         return _scope().run.replay.stored.by_name.get(self._first_name(label, place))

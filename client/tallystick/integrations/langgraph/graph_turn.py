@@ -34,6 +34,7 @@ from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
 from tallystick.integrations._loops import (
     NO_RESULT,
+    NOT_MADE,
     ONE_ATTEMPT,
     UNRELEASED,
     Loop,
@@ -80,7 +81,6 @@ from tallystick.workflows.execution import Execution, execution_of
 _TURN: Final = "tallystick_turn"
 _OWNER: Final = "tallystick_owner"
 _FINISHED: Final = "tallystick_finished"
-_NOT_MADE: Final = "The turn ended before this call was approved, so it has not been made."
 _TIMES_ASKED: Final = 3
 _RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
 """The counts for `run_limit` in LangChain's middleware. LangGraph would forget them at each retry or question."""
@@ -517,7 +517,7 @@ class _Turn:
         ended = [id_ for _, channel, id_ in (found and found.pending_writes) or () if channel == _FINISHED]
         # LangChain's middleware asks before any tool starts. Other nodes may interrupt after an effect.
         is_unapproved = all(each.interrupts and each.name.endswith(".after_model") for each in newest.tasks)
-        missing = partial(_missing_results, ended=ended, text=_NOT_MADE if is_unapproved else NO_RESULT)
+        missing = partial(_missing_results, ended=ended, text=NOT_MADE if is_unapproved else NO_RESULT)
         for name, messages in (await self._state(self._start)).values.items():  # This lacks the results of its tasks.
             is_added_to = isinstance(messages, list) and not isinstance(self._graph.channels[name], LastValue)
             pending = newest.values[name][len(messages) :] if is_added_to else []
