@@ -3,6 +3,9 @@
 Only a digest of the arguments is stored. So the parameters and fields that have their defaults are left out, the
 likeliest first, until the digest is that of a stored call. A match proves that the stored call lacked just these,
 unless it had another class with the remaining fields. So the classes are stored too.
+
+Pydantic turns 40 into 40.0 for a field of type `float`, and it may be installed or removed while a run is open. So a
+call that is still not found is tried with its whole numbers in their other spelling.
 """
 
 from __future__ import annotations
@@ -36,6 +39,15 @@ FORMER_BYTES: Final = 32 * 1024 * 1024
 FORMER_RUNS: Final = 128
 """Maximum number of combinations of optional fields that a plain run leaves out to find an open run."""
 
+SPELLINGS: Final = 128
+"""Maximum number of combinations of integers, and of whole floats, that a replay respells to find a stored call."""
+
+SPELLING_BYTES: Final = 1024 * 1024
+"""Maximum size of the arguments of all those combinations together. The first one is always tried."""
+
+_Number: TypeAlias = tuple[Any, Any, str]
+"""The JSON object or array that holds a whole number, its key or index there, and the name of the field around it."""
+
 _Member: TypeAlias = tuple[type | None, str]
 """A class and the JSON name of its field, or None and a parameter."""
 
@@ -68,6 +80,35 @@ async def find_former(call: Call, run: str, stored: StoredCalls, origins: Origin
     others = {call_parts(each.name)[1] for each in unasked} - {call.digest}
     if not (others and (digests := _former_digests(call, others))):
         return None
+    former = await _take(call, digests, stored, origins)
+    if former and call.values and call.values.is_sent:
+        _remove(digests[call_parts(former.name)[1]])
+    return former
+
+
+async def find_respelled(call: Call, run: str, stored: StoredCalls, origins: Origins) -> StoredCall | None:
+    """Do the same as `find_former` for a call that was stored with 40 in place of 40.0, or the other way round."""
+    scope = call.caller.scope
+    is_stored = call_name(run, call.label, call.digest, call.count) in stored.by_name
+    if is_stored or not stored.may_have_unasked(scope, call.label):
+        return None
+    found: dict[str, list[_Number]] = {}
+    for arguments, _, digest_now in _forms(call):
+        for numbers in _numbers_to_respell(arguments):
+            _respell(numbers)
+            digest = digest_now()
+            _respell(numbers)
+            if digest != call.digest and digest in stored.digests:
+                found.setdefault(digest, numbers)
+    former = await _take(call, {digest: {} for digest in found}, stored, origins) if found else None
+    if former and call.values and call.values.is_sent:
+        _respell(found[call_parts(former.name)[1]])
+    return former
+
+
+async def _take(call: Call, digests: dict[str, _Defaults], stored: StoredCalls, origins: Origins) -> StoredCall | None:
+    """Return the first unasked call that has one of these digests and fits this call, and take its count."""
+    scope = call.caller.scope
     await asyncio.sleep(0)  # A parallel call with just those arguments has the better right.
     wanted, unasked = call.caller.wanted(call.twins), await stored.unasked(scope, call.label)
     fitting = [each for each in unasked if call_parts(each.name)[1] in digests and wanted.fits(each.origin)]
@@ -84,8 +125,6 @@ async def find_former(call: Call, run: str, stored: StoredCalls, origins: Origin
         else:
             scope.counts.take_if_free(digest, count := min(counts))
         if count in counts:
-            if call.values and call.values.is_sent:
-                _remove(digests[digest])
             return counts[count]
     return None
 
@@ -131,6 +170,39 @@ def _forms(call: Call) -> Iterator[tuple[JSON, _Defaults, Callable[[], str]]]:
             yield arguments, _defaults(step_call, arguments), digest_now
     elif call.values and call.digest_now:
         yield call.values.json, _field_defaults(call.values.objects, call.values.json), call.digest_now
+
+
+def _numbers_to_respell(arguments: JSON) -> Iterator[list[_Number]]:
+    for kind in (float, int):
+        if numbers := list(_whole_numbers(arguments, kind)):
+            most = min(SPELLINGS, 1 + SPELLING_BYTES // len(encode(arguments)))
+            yield from itertools.islice(_subsets(numbers), most)
+
+
+def _whole_numbers(value: Any, kind: type, field: str = "") -> Iterator[_Number]:
+    for key in value if isinstance(value, dict) else range(len(value) if isinstance(value, list) else 0):
+        name = key if isinstance(key, str) else field
+        if type(value[key]) is not kind:
+            yield from _whole_numbers(value[key], kind, name)
+        elif abs(value[key]) <= 2**53 and repr(kind(int(value[key]))) == repr(value[key]):  # That leaves out -0.0.
+            yield value, key, name
+
+
+def _subsets(numbers: list[_Number]) -> Iterator[list[_Number]]:
+    """Yield all the numbers, then those of some fields, and then any others."""
+    yield numbers
+    fields: dict[str, list[_Number]] = defaultdict(list)
+    for each in numbers:
+        fields[each[2]].append(each)
+    for groups in (list(fields.values()), [[each] for each in numbers]):
+        for size in range(1, len(groups)):
+            for chosen in itertools.combinations(groups, size):
+                yield [each for group in chosen for each in group]
+
+
+def _respell(numbers: list[_Number]) -> None:
+    for holder, key, _ in numbers:
+        holder[key] = float(holder[key]) if isinstance(holder[key], int) else int(holder[key])
 
 
 def _leaving_out(defaults: _Defaults, most: int) -> Generator[_Defaults]:

@@ -40,7 +40,7 @@ from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
 from tallystick.runs.failures import cancels_of_task, is_own_cancel
-from tallystick.runs.former_calls import Values, find_former
+from tallystick.runs.former_calls import Values, find_former, find_respelled
 from tallystick.runs.identity import (
     ASK,
     CHILD,
@@ -417,6 +417,8 @@ class Replay:
             call.count = await self._take_count(call)
             if self.stored.by_name and not scope.asked_done:
                 await self._take_former(call)
+            if self.stored.digests and (former := await find_respelled(call, self.run_name, self.stored, self.origins)):
+                _, call.digest, call.count = call_parts(former.name)
         count = call.count
         if caller.made_for:
             _check_asked_ahead(call)

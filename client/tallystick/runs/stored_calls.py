@@ -92,12 +92,14 @@ class StoredCalls:
 
     Attributes:
         by_name: those of earlier executions, and those that this one has made inside steps.
+        digests: the digests in the names of those of earlier executions.
         lasting: by name, the steps that earlier executions have begun and that outlive the run.
         asked_seq: where the newest of those began that the code has asked for.
     """
 
     def __init__(self, log: RunLog) -> None:
         self.by_name: Final[dict[str, StoredCall]] = {}
+        self.digests: Final[set[str]] = set()
         self.asked_seq = 0
         self.lasting: Final[dict[str, StoredCall]] = {}
         self._log = log
@@ -117,6 +119,7 @@ class StoredCalls:
             if not (label := call_parts(step.name)[0]).startswith(NOTE) or label == OTHERS_STEP:
                 self.by_name[step.name] = stored = StoredCall(step.name, digest_of(step.name), step)
                 self._earlier[label].append(stored)
+                self.digests.add(call_parts(step.name)[1])
         self._labels = {label for label in self._earlier if not label.startswith(CHILD)}
 
     def load_lasting(self, calls: Iterable[StoredCall]) -> None:

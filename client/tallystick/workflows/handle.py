@@ -365,10 +365,11 @@ async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, 
 
     async def write(key: str) -> None:
         check_no_masked_secret(message, value)
-        await store.send(ref, with_shape(value, sent_shape(message)), store.calls.key(given_key or key))
+        await store.send(ref, with_shape(identity[2], sent_shape(message)), store.calls.key(given_key or key))
 
     identity: list[JSON] = [store.namespace, ref.agent, value, given_key]
-    await recorded("agent.send", identity, write, target=identity[:2], values=Values(message, value))
+    values = Values([store.namespace, ref.agent, message, given_key], identity)
+    await recorded("agent.send", identity, write, target=identity[:2], values=values)
 
 
 async def schedule(
