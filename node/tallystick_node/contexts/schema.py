@@ -71,14 +71,16 @@ def check_schema(text: bytes) -> None:
     Raises:
         Invalid: INVALID_JSON, the schema is invalid.
     """
-    from jsonschema_rs import ValidationError, meta
+    from jsonschema_rs import Draft202012Validator, ValidationError
 
     document = orjson.loads(text)
     if isinstance(document, dict):
         _check_keys(document)
+    # The library bundles this document. Its own check of schemas would let a `$schema` select an older draft.
+    meta = Draft202012Validator({"$ref": "https://json-schema.org/draft/2020-12/schema"}, offline=True)
     for name, schema in parse_schema(text).schemas.items():
         try:
-            meta.validate({"allOf": [schema]})  # inside another one, its `$schema` selects no older draft
+            meta.validate(schema)
         except ValidationError as error:
             raise _invalid(f"root {name!r}: {error.message[:200]}") from None
 
