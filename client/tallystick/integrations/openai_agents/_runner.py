@@ -130,13 +130,13 @@ async def _run(
                 await session.store(copies.tool_items, reply)
                 copies.loop.unsaved.withdraw()
             raise
-        except Exception as error:
-            if isinstance(error, agents.InputGuardrailTripwireTriggered | agents.OutputGuardrailTripwireTriggered):
-                await copies.loop.withdraw_text(only_last=False)
-            elif isinstance(error, agents.ModelBehaviorError):
-                copies.loop.tool_calls.check_reached()
-                await copies.loop.withdraw_text(only_last=True)
-                await copies.loop.reject(error)
+        except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered):
+            await copies.loop.withdraw_text(only_last=False)
+            raise
+        except agents.ModelBehaviorError as error:
+            copies.loop.tool_calls.check_reached()
+            await copies.loop.withdraw_text(only_last=True)
+            await copies.loop.reject(error)
             raise
         copies.loop.unsaved.withdraw()
         return result
