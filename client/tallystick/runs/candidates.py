@@ -19,7 +19,7 @@ from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import ASK, NAMED_STEP, OTHERS_STEP, STEP, call_digest, call_parts, once_name, once_values
 from tallystick.runs.log import RunLog
 from tallystick.runs.mix_ups import MixUps
-from tallystick.runs.notes import DIVERGED, KEPT, PASSED, Notes
+from tallystick.runs.notes import CHILD_BEGUN, DIVERGED, KEPT, PASSED, Notes
 from tallystick.runs.scope import Caller, Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
@@ -153,8 +153,8 @@ class Candidates:
         return self._origins.is_still_due(origin, stored.seq, caller.wanted(frozenset()))
 
     async def may_have_happened(self, stored: StoredCall) -> bool:
-        """Return False for a call that has ended with `GiveUp`."""
-        if stored.step is not None and stored.step.is_completed:
+        """Return False for a step that has ended with `GiveUp`."""
+        if (stored.step is not None and stored.step.is_completed) or self._notes.get(CHILD_BEGUN, stored.id):
             return True
         if stored not in self._may_have_happened or stored.step is None:
             self._may_have_happened[stored] = await self._log.find(stored.name) is not None

@@ -1,7 +1,8 @@
 """A run that is called by the code of another run, which remembers its outcome as it does that of a step.
 
-The caller stores the result before the child's run ends. A kill between the two leaves a run that the continued caller
-ends, and never a finished child that runs again.
+The caller notes that the child begins, so that a replay notices if it calls an unfinished child with other arguments.
+It stores the result before the child's run ends. A kill between the two leaves a run that the continued caller ends,
+and never a finished child that runs again.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from typing import Any, Final, TypeVar, cast
 
 from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs import pitfalls
 from tallystick.runs.former_calls import Values
 from tallystick.runs.identity import CHILD, function_name, run_identity, without_partial
 from tallystick.runs.json_conversion import Types
+from tallystick.runs.notes import CHILD_BEGUN
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
 
@@ -63,11 +64,10 @@ class ChildCall:
         return kept["run"], result
 
     @asynccontextmanager
-    async def making(self) -> AsyncGenerator[None]:
-        """Run the child within the block."""
+    async def making(self, identity: str) -> AsyncGenerator[str]:
+        """Run the child within the block. Yield the identity that its run had when this call was first made."""
         try:
-            await self._at_parent(self._parent.replay.notes.write())
-            yield
+            yield await self._store(self._note_begin(identity)) or identity
         except BaseException as error:
             await self.ended(error)
             raise
@@ -75,6 +75,15 @@ class ChildCall:
             await self.ended(None)
         finally:
             await self.returns()
+
+    async def _note_begin(self, identity: str) -> str:
+        if self._parent.has_ended:
+            return identity
+        notes, call = self._parent.replay.notes, self._call
+        if (note := notes.get(CHILD_BEGUN, key := digest_of(call.name))) is None:
+            note = notes.add(CHILD_BEGUN, key, {"call": call.name, "identity": identity}, call.cause)
+        await notes.write()
+        return str(note.value["identity"])
 
     async def ended(self, error: BaseException | None) -> None:
         """Let the caller store the child's error, if it has one. Only the first call counts."""
@@ -104,17 +113,19 @@ class ChildCall:
             stored, shape = to_json(result), self._types.shapes.shape_of(result)
             restored = self._types.validate("return", Shaped(stored, shape))
             if type(restored) is type(result) and restored == result:
-                await self._store({"run": run, "result": stored, **({"shape": shape} if shape else {})})
+                kept: dict[str, Any] = {"run": run, "result": stored, **({"shape": shape} if shape else {})}
+                await self._store(self._parent.replay.keep(self._call, kept))
                 await self.ended(None)
                 return
         pitfalls.child_not_kept(function_name(self._function))
 
-    async def _store(self, kept: JSON) -> None:
+    async def _store(self, write: Coroutine[object, None, T]) -> T | None:
         try:
-            await self._at_parent(self._parent.replay.keep(self._call, kept))
+            return await self._at_parent(write)
         except StaleOwner:
             if not self._parent.has_ended:  # Otherwise the caller has just ended, and has released its lease.
                 raise
+        return None
 
     async def _at_parent(self, work: Coroutine[object, None, T]) -> T:
         """Run a coroutine on the caller's event loop, which is another one if the child has a client of its own."""

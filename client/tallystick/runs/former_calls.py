@@ -23,7 +23,7 @@ from tallystick._model.conversion import argument_json
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
 from tallystick.runs.equal_calls import Origins
-from tallystick.runs.identity import call_digest, call_name, call_parts, class_mark
+from tallystick.runs.identity import CHILD, call_digest, call_name, call_parts, class_mark
 from tallystick.runs.step_function import StepCall
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
@@ -115,7 +115,8 @@ async def _take(call: Call, digests: dict[str, _Defaults], stored: StoredCalls, 
     fitting = [
         each for each in fitting if has_classes(each.origin.classes, _classes(digests[call_parts(each.name)[1]]))
     ]
-    if call.values and not call.values.is_sent:  # Its key must not be used with other content.
+    # An effect key must not be used with other content. A plain child has no key, and continues its former run.
+    if call.values and not call.values.is_sent and not call.label.startswith(CHILD):
         fitting = [each for each in fitting if each.step and each.step.is_completed]
     fitting.sort(key=lambda each: (each.origin.made_for != wanted.asked, each.seq))
     for digest in dict.fromkeys(call_parts(each.name)[1] for each in fitting):

@@ -150,8 +150,11 @@ class Runs:
             yield RunCall(None, kept[1])
             return
         lease.prefix = identity
-        async with nullcontext() if child is None else child.making(), self._holding(lease) as gate:
+        making = nullcontext(identity) if child is None else child.making(identity)
+        async with making as first_identity, self._holding(lease) as gate:
             found = await self._find(function, arguments, lease)
+            if first_identity != identity:  # The arguments mean the same as before, but are spelled differently.
+                found = await self._find_former({first_identity: set()}) or found
             has_log = lease.start is None or lease.start.seq > 0
             if has_log and not found.earlier and found.name == run_name(identity, FIRST_RUN):
                 found = (

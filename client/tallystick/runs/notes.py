@@ -34,6 +34,7 @@ UNSEEN: Final = "unseen"
 UPCAST: Final = "upcast"
 DELAY: Final = "delay"
 BEGUN: Final = "begun"
+CHILD_BEGUN: Final = "child"
 DEFAULTS: Final = "defaults"
 EDIT: Final = "edit"
 COLLECTED: Final = "collected"
@@ -58,6 +59,7 @@ _KINDS: Final = {
         HELD,
         DELAY,
         BEGUN,
+        CHILD_BEGUN,
         DEFAULTS,
         EDIT,
         COLLECTED,

@@ -24,7 +24,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
@@ -55,7 +55,7 @@ from tallystick.runs.identity import (
 from tallystick.runs.lasting import marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
 from tallystick.runs.lost_questions import call_with_answers
-from tallystick.runs.notes import ASKED, FAILURE, KEYED, WAIT, Note, Notes
+from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEYED, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
 from tallystick.runs.retry import RetryPolicy, mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
@@ -254,6 +254,8 @@ class Replay:
 
     async def load(self, steps: Sequence[EarlierStep]) -> None:
         """Learn what earlier executions have stored. A plain run loads its lasting steps first."""
+        notes = await self.notes.load(steps)
+        steps = [*steps, *self._unfinished_children(steps)]
         self.stored.load(steps)
         for step in steps:
             label, digest, count = call_parts(step.name)
@@ -261,7 +263,6 @@ class Replay:
             self.origins.add(digest, count, step.begun_seq)
             if step.is_completed:
                 self._completed[step.name] = step.ended_seq
-        notes = await self.notes.load(steps)
         if not self.control:
             self.questions.load(steps, notes)
             for each in self.stored.lasting.values():  # A replay doesn't ask `done()` inside a block that it skips.
@@ -274,6 +275,16 @@ class Replay:
                 self._key_readers.add(note.value["step"])
             for outer in note.value.get("next", ()) if note.kind == ASKED else ():
                 self.asked_in.setdefault(outer, []).append(note)
+
+    def _unfinished_children(self, steps: Sequence[EarlierStep]) -> list[EarlierStep]:
+        """A plain child gets its step only with its result. Until then, its note stands for a step that has begun."""
+        notes = self.notes.of_kind(CHILD_BEGUN)
+        by_name = {step.name: step for step in steps} if notes else {}
+        return [
+            replace(by_name[note.name], name=note.value["call"], is_completed=False, ended_seq=0)
+            for note in notes
+            if note.value["call"] not in by_name
+        ]
 
     # The path of a call
 

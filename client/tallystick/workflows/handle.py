@@ -202,10 +202,10 @@ class RunHandle(Generic[ResultT]):
             answers = cast("dict[str, list[str]]", (await questions.get(self._agent, held)).response_schema)["enum"]
             answer = f"{verb} {call.strip().removeprefix(f'{steps_name(run.token)}:')}" if call else verb
             if answer not in answers:
-                names = ", ".join(each.removeprefix("keep ") for each in answers if each.startswith("keep "))
+                names = ", ".join(each.removeprefix(f"{verb} ") for each in answers if each.startswith(f"{verb} "))
                 advice = f"name one of these calls, of which the oldest is first: {names}" if names else "name no call"
-                if answers == ["repeat"]:
-                    advice = "deploy the earlier code or use 'repeat', since no stored call fits"
+                if not any(each.startswith(verb) for each in answers):
+                    advice = "deploy the earlier code or use 'repeat', since no stored call fits 'keep'"
                 raise Invalid(f"to resolve run {self._id!r}, {advice}", metadata={"field": "call"})
             await questions.answer(held, answer, self._agent, None)
 

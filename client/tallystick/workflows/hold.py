@@ -19,6 +19,7 @@ from tallystick._model.question_names import id_of_hold
 from tallystick._model.shaped import without_shape
 from tallystick.errors import NotFound, TallystickError
 from tallystick.runs.divergence import Decision
+from tallystick.runs.identity import CHILD
 from tallystick.runs.notes import HELD, Note
 from tallystick.runs.previews import preview_of
 from tallystick.runs.questions import Question, Questions
@@ -152,8 +153,13 @@ class Hold:
             f"it is held, because in its replay {problem}. Deploy the earlier code again, or use the stored call with "
             f"`{command} keep`. With `repeat` in place of `keep`, the call is made again"
         )
+        if not (keepable := [each for each in passed if await self._can_be_kept(each)]):
+            text = (
+                f"it is held, because in its replay {problem}. The stored call is a child that has no result to keep. "
+                f"Deploy the earlier code again, or run the child from its beginning with `{command} repeat`"
+            )
         if self._cancellation.is_wanted:
-            keep = f", or use the stored call with `{command} keep`" if passed else ""
+            keep = f", or use the stored call with `{command} keep`" if keepable else ""
             text = (
                 f"it is held, because its cancel would stop the replay at a new call of {call.label}, and may skip the "
                 f"cleanup of its stored effects. Deploy the earlier code again{keep}. With `{command} repeat`, the run "
@@ -161,14 +167,22 @@ class Hold:
             )
             if problem and not passed:
                 text += f". The replay has raised {problem}"
-        answers: list[JSON] = ["keep", "repeat"] if passed else ["repeat"]
+        answers: list[JSON] = ["keep", "repeat"] if keepable else ["repeat"]
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
         if len(passed) > 1:
             shown = "; ".join([await self._described(each) for each in passed[:_SHOWN]])
             text += f". {len(passed)} stored calls fit, so name one with --call{BEFORE_RESULTS}{shown}"
-            answers = ["repeat", *(f"{verb} {each.short_name}" for verb in ("keep", "repeat") for each in passed)]
+            answers = ["repeat", *(f"keep {each.short_name}" for each in keepable)]
+            answers += [f"repeat {each.short_name}" for each in passed]
         schema: JSON = {"type": "string", "enum": answers}
         await self._people.store(Question(question_id, agent, branch, self._run.name, text, schema, now_unix_ms))
+
+    async def _can_be_kept(self, stored: StoredCall) -> bool:
+        """An unfinished step passes on its effect key. A plain child has none, so it would repeat its effects."""
+        if not stored.label.startswith(CHILD):
+            return True
+        found = await self._run.replay.log.find(stored.name)
+        return found is not None and found.is_completed
 
     def _id(self, note: Note) -> str:
         return id_of_hold(self._stored.token, note.name)
