@@ -23,7 +23,7 @@ def schedule() -> None:
 @click.option("--prefix", default="", help="Only schedules of the agents whose names begin with this.")
 @connection_options
 def list_schedules(connection: Connection, prefix: str) -> None:
-    """List schedules with their next times.
+    """List schedules with their next times, and mark those whose last run is held.
 
     With --json, each schedule is one line of JSON.
     """
@@ -32,13 +32,19 @@ def list_schedules(connection: Connection, prefix: str) -> None:
 
 async def list_all(connection: Connection, prefix: str) -> None:
     """Print the schedules of the agents with a prefix."""
-    rows = []
+    rows, has_held = [], False
     async with connection.open() as client:
         async for each in client.schedules(prefix=prefix):
+            held = [run.id async for run in client.runs(status="held", agent=each.agent)] if each.last_run else []
+            is_held = each.last_run in held
+            has_held |= is_held
             if connection.as_json:
-                write_json(json_records.schedule(each), indent=False)
+                write_json({**json_records.schedule(each), "is_held": is_held}, indent=False)
             else:
                 names = each.agent, each.name, each.workflow, each.cron, each.timezone or "UTC"
-                rows.append([*map(cell, names), time_cell(each.due), cell(each.last_run or "-")])
+                last_run = f"{each.last_run} (held)" if is_held else each.last_run or "-"
+                rows.append([*map(cell, names), time_cell(each.due), cell(last_run)])
     if not connection.as_json:
         console().print(table(_HEAD, rows))
+        if has_held:
+            click.echo("A held run stops its schedule. `tallystick run list --status held` shows why.", err=True)

@@ -204,6 +204,26 @@ async def test_schedules_are_listed_and_nothing_is_held(cluster, client, says):
     assert json.loads((await says(cluster, "run", "resume", "--json")).out) == {"were_held": False}
 
 
+@pytest.mark.slow
+@simulated()
+async def test_a_schedule_shows_that_its_run_is_held(cluster, client, says):
+    deploys.code.prompt, deploys.code.hangs, deploys.code.body = "old", False, deploys.refund
+    await client.agent("a").schedule("often", deploys.deployed, cron="* * * * *")
+    async with client.worker(deploys.deployed, strict=True):
+        await cluster.sleep(70)
+    (record,) = records(await says(cluster, "schedule", "list", "--json"))
+    assert record["is_held"] is False
+    deploys.code.prompt = "new"
+    await client.agent("a").send("continue")
+    async with client.worker(deploys.deployed, strict=True):
+        await deploys.is_held(client.agent("a").get_run(record["last_run"]))
+    await cluster.sleep(70)
+    assert records(await says(cluster, "schedule", "list", "--json"))[0]["is_held"]
+    shown = await says(cluster, "schedule", "list")
+    assert "(held)" in shown.out
+    assert "run list --status held" in shown.err
+
+
 @simulated()
 async def test_live_workers_are_listed(cluster, client, says):
     assert "No worker is connected" in (await says(cluster, "worker", "list")).out
