@@ -66,7 +66,7 @@ class RunInfo:
     """A run as the store knows it.
 
     Attributes:
-        detail: says in words why the run is not running, or why it was cancelled; otherwise "".
+        detail: says why the run is not running, at which limit it waits, or why it was cancelled; otherwise "".
         parent: the run that started it, or None.
         schedule: the name of the schedule that started it, or "".
         due: when a queued run is due, or when a waiting one wakes at the latest; otherwise None.
@@ -284,7 +284,8 @@ def _time(unix_ms: int) -> datetime | None:
 def _detail(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> str:
     status = STATUSES[run.status]
     if status.has_ended or status is RunStatus.RUNNING:
-        return why_cancelled(run)
+        at_limit = run.awaited_limit and f"one of its calls waits for a permit of limit {run.awaited_limit}"
+        return why_cancelled(run) or at_limit
     if is_paused:
         return "the store was restored, and starts nothing until `tallystick run resume`"
     if 0 < run.behind_ready_unix_ms <= now_unix_ms - UNSERVED_S * 1000:

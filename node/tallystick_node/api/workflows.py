@@ -625,7 +625,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     def _add_related(self, info: pb.RunInfo, run: RunRecord, texts: Sequence[Text]) -> None:
         rows = self._rows
         info.usage = lineage.usage_of(rows, run)
-        info.awaited_limit = rows.permits.awaited_limit(run.target) if run.status is RunStatus.WAITING else ""
+        if run.status in (RunStatus.RUNNING, RunStatus.WAITING):
+            info.awaited_limit = rows.permits.awaited_limit(run.target)
         info.unreported.extend(budgets.unreported(rows, run))
         if run.cancel is records.Cancel.BUDGET:  # Older clients know neither of these two reasons.
             info.cancel = pb.RUN_CANCEL_REQUESTED

@@ -124,6 +124,7 @@ async def test_waiters_are_served_in_order_and_a_run_rejoins_at_the_end(cluster,
         await has_happened("many")
         runs += [await waiting(client, name, stepping) for name in "ab"]
         assert (await runs[1].info()).detail == "it waits for a permit of limit one"
+        assert (await runs[0].info()).detail == "one of its calls waits for a permit of limit one"
         assert await permits(client) == [("many", True), ("many", False), ("a", False), ("b", False)]
         await results(runs)
     assert happened == ["many", "many", "a", "b", "many"]  # The last one has waited for longer than its timeout.
