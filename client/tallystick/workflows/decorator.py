@@ -260,6 +260,8 @@ def workflow(
             only get a warning.
         budget: Amounts for up to 32 figures of `tallystick.usage`, such as `{"dollars": 5}`. Once a run and its
             descendants have used one of them up, they are all cancelled. Steps that are in progress can use more.
+            An open run that began without a budget gets this one when a worker that could execute it takes the run or
+            one of its descendants.
 
     Raises:
         Invalid: The function is a method, a generator or a nested function that has captured values, or it has a

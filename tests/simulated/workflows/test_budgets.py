@@ -402,3 +402,37 @@ async def test_a_run_that_began_without_a_budget_gets_that_of_a_deploy(cluster, 
         await client.agent("a").send("continue")
         await has_status(run, "done" if paid == 5 else "cancelled")
     assert happened.count("paid") == paid
+
+
+@tallystick.workflow
+async def pausing_member(agent):
+    await paid_call(1)
+    await agent.receive()
+    for _ in range(4):
+        await paid_call(1)
+
+
+@tallystick.workflow
+async def waiting_lead(agent, waits):
+    member = await agent.client.agent("member").start(pausing_member, id="r")
+    if waits:
+        await member.result()
+
+
+@pytest.mark.parametrize(
+    ("case", "declared", "paid"), [("open", 3, 3), ("open", 1, 1), ("exempt", 3, 5), ("ended", 3, 5), ("foreign", 3, 5)]
+)
+@simulated()
+async def test_the_budget_of_a_deploy_binds_a_team_whose_lead_waits(cluster, client, case, declared, paid):
+    old = waiting_lead.with_options(budget={}) if case == "exempt" else waiting_lead
+    async with client.worker(waiting_lead, pausing_member):
+        lead = await client.agent("lead").start(old, case != "ended")
+        await has_status(lead, "done" if case == "ended" else "waiting")
+        await has_status(member := client.agent("member").get_run("r"), "waiting")
+    new = tallystick.workflow(waiting_lead.function, budget={"dollars": declared})
+    async with client.worker(new, pausing_member, prefix="member" if case == "foreign" else ""):
+        await client.agent("member").send("continue")
+        await has_status(member, "done" if paid == 5 else "cancelled")
+        if case == "open":
+            await has_status(lead, "cancelled")
+    assert happened.count("paid") == paid

@@ -5,6 +5,7 @@ No run has a budget before peer version 1.8, so these rules never apply to older
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 import orjson
@@ -19,6 +20,7 @@ from tallystick_node.core.workflows.records import (
     Reach,
     RunRecord,
     RunStatus,
+    Work,
     WorkflowTables,
     check_figures,
 )
@@ -58,6 +60,18 @@ def change(tables: Tables, run: RunRecord, text: bytes, now: int) -> tuple[Event
         return ()
     rows.save_budget(budget := Budget(run.number, text, is_tightest=bool(orjson.loads(text))))
     return tuple(enforce(tables, run, budget, now))
+
+
+def add_declared(tables: Tables, claimed: RunRecord, work: Work, texts: Sequence[bytes], now: int) -> list[Event]:
+    """Give the budgets of a worker's workflows to a run and its open ancestors, if they began without one."""
+    rows = tables.workflows
+    events: list[Event] = []
+    for run in (claimed, *ancestors(rows, claimed)):
+        if run.workflow in work.workflows and work.covers(run) and not run.status.has_ended:
+            text = texts[work.workflows.index(run.workflow)]
+            if text and rows.budget(run.number) is None and (current := rows.run_numbered(run.number)):
+                events += change(tables, current, text, now)
+    return events
 
 
 def covering(rows: WorkflowTables, run: RunRecord) -> list[tuple[RunRecord, Budget]]:

@@ -450,9 +450,7 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
     late = [run for run in ready if 0 < run.deadline_unix_ms <= until_unix_ms]
     events += cancel_runs(tables, late, Cancel.TIMEOUT, now, is_forced=False)
     for run in ready if command.budgets else ():
-        if (text := command.budgets[command.workflows.index(run.workflow)]) and rows.budget(run.number) is None:
-            # The run began before its workflow declared a budget.
-            events += budgets.change(tables, find_run(tables, run.target, run.id), text, now)
+        events += budgets.add_declared(tables, run, work, command.budgets, now)
     return Applied(RunsResult(tuple(rows.claimed(work, command.holder, command.claim))), tuple(events))
 
 
