@@ -7,8 +7,9 @@ from itertools import count
 import pytest
 
 import tallystick
-from tests.integrations.durable_scenario import INPUT_TOKENS, shown_output, simulate, world
+from tests.integrations.durable_scenario import INPUT_TOKENS, SCRIPTS, shown_output, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
+from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status
 from tests.wait import until
 
@@ -16,6 +17,65 @@ from tests.wait import until
 @pytest.mark.slow
 class SavedTurns:
     """Further tests for a `DurableScenario` whose adapter saves a turn at its end."""
+
+    async def saved_turn(self, agent, text, pay=None, **options):
+        """Run a turn of the agent's conversation, with the adapter's `options`."""
+        raise NotImplementedError
+
+    @pytest.mark.long(keep=2)
+    @pytest.mark.parametrize(
+        ("calls", "told"),
+        [([("refund", 5)], ["not been made"]), ([("pay", 0), ("pay", 0)], ["may or may not", "not been made"])],
+        ids=["its first approval", "a permit"],
+    )
+    def test_a_turn_is_saved_if_its_deadline_comes_while_it_waits_for(self, calls, told, monkeypatch):
+        async def body(agent):
+            await agent.first(turn=self.saved_turn(agent, "go", tool_calls={"limit": ONE}), late=agent.sleep(60))
+            return [each.text for each in await self.conversation(agent.client, "ann") if each.text]
+
+        monkeypatch.setitem(SCRIPTS, "go", [calls])
+        texts = execute(body)
+        assert (texts[:1], len(texts), PROGRAM["warnings"]) == (["go"], len(calls) + 1, ())
+        assert all(any(each in text for text in texts) for each in told)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("has_begun", "told"), [(True, "may or may not"), (False, "not been made")])
+    def test_a_replay_knows_whether_a_call_has_had_its_permit(self, has_begun, told):
+        begun = []
+
+        async def pay(amount: int) -> None:
+            begun.append(amount)
+            await asyncio.Event().wait()
+
+        @tallystick.workflow
+        async def holding(agent):
+            async with agent.limit(ONE):
+                await agent.receive()
+
+        async def scenario(_cluster, client):
+            async with client.worker(replayed, holding, grace_s=0):
+                if not has_begun:
+                    await has_status(await client.agent("bob").start(holding), "waiting")
+                run = await client.agent("ann").start(replayed)
+                await (until(lambda: begun) if has_begun else has_status(run, "waiting"))
+            await run.cancel()
+            async with client.worker(replayed):
+                await has_status(run, "cancelled")
+            assert told in (await self.conversation(client, "ann"))[-1].text
+
+        PROGRAM["body"] = lambda agent: self.saved_turn(agent, "fail", pay, tool_calls={"limit": ONE})
+        simulate(scenario)
+
+    def test_the_conversation_does_not_deny_a_call_that_a_retry_has_made(self):
+        timeouts_s = iter([20])
+
+        async def body(agent):
+            async with asyncio.timeout(next(timeouts_s, None)):
+                await self.turn.function(agent, "buy")
+            return [each.text for each in await self.conversation(agent.client, "ann")]
+
+        assert "not been made" not in " ".join(execute(body, [True], retries=1))
+        assert list(world.bank.values()) == [9, 9, -5]
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize(("text", "results"), [("hello", []), ("twice", ["booked 3", "booked 4"])])

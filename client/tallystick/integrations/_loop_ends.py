@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 from tallystick._model.digests import digest_of
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.identity import call_name
-from tallystick.runs.notes import BEGUN, Note
+from tallystick.runs.notes import BEGUN, WINNER, Note
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of
 
@@ -32,6 +32,13 @@ def saves_cut_turn(scope: Scope | None) -> bool:
     is_in_workflow = not (scope.inside or scope.run.has_ended or scope.failures.has_ended)
     has_lost = any(each.is_stopped for around in scope.chain for each in contestants_in(around))
     return is_in_workflow or has_lost or execution.cancellation.is_delivered
+
+
+def is_cut_for_good(scope: Scope) -> bool:
+    """Return whether a cancel or a lost race has ended the code. After `asyncio.timeout`, a retry may continue it."""
+    races = [each.race for around in scope.chain for each in contestants_in(around) if each.is_stopped]
+    has_lost, execution = any(scope.run.replay.notes.get(WINNER, each) for each in races), execution_of(scope)
+    return has_lost or bool(execution and execution.cancellation.is_delivered)
 
 
 class LoopEnd:

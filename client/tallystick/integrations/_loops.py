@@ -33,14 +33,14 @@ from tallystick._model.limit import Limit
 from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, Refused
 from tallystick.integrations._late_results import call_blocking
 from tallystick.integrations._loop_changes import APPROVAL, ToolCalls, call_checked, check_replaced_steps
-from tallystick.integrations._loop_ends import LoopEnd
+from tallystick.integrations._loop_ends import LoopEnd, is_cut_for_good
 from tallystick.integrations._loop_races import take_count
 from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.runs.contestants import Contestant, contestants_in, contestants_of
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.http_errors import is_rejection
 from tallystick.runs.identity import call_digest, call_name
-from tallystick.runs.notes import BEGUN
+from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
@@ -60,7 +60,7 @@ ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 HOOK_WARNING: Final = "hooks get the result of the tool {!r} as stored JSON or text, not as its object. Return JSON"
 REFUSED: Final = "This tool call was refused, and has not been made."
 NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
-NOT_MADE: Final = "The turn ended before this call was approved, so it has not been made."
+NOT_MADE: Final = "The turn ended before this call could begin, so it has not been made."
 UNRELEASED: Final = "This call has finished, but the turn ended before its result was released."
 
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
@@ -181,6 +181,8 @@ class Loop:
     _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
     """By their names, the label and the result of the last model call and of each call since."""
     _labels: set[str] = field(default_factory=set)
+    _may_have_run: dict[str, bool] = field(default_factory=dict)
+    """By their places, the tool calls that are known to wait for an approval or a permit, or that may have run."""
 
     @cached_property
     def tool_calls(self) -> ToolCalls:
@@ -225,8 +227,13 @@ class Loop:
             self.tool_calls.check_reached()
         if is_tool and self.scope and not self.has_begun(label, place):
             self.unsaved.add(f"agent {self.name!r}", label, self._first_name(label, place))
+        if is_tool:  # Without a limit, the begin of a call may be missing after a crash.
+            self._note_start(label, place, may_have_run=not retry.limit)
 
         async def attempt() -> Any:
+            if is_tool and retry.limit:
+                self._may_have_run[str(place)] = True
+                await outer.run.replay.log.store_begin(_scope().inside)
             _scope().may_suspend = (may_suspend or is_tool) and outer.may_suspend
             if only_asks:  # The loop sees to this answer, and not a tool around it.
                 _scope().on_call = lambda _action: None
@@ -260,11 +267,16 @@ class Loop:
         """Return whether an earlier execution has stored this call, with or without its result."""
         return self._stored(label, place) is not None
 
-    def may_have_called(self, tool: str, place: JSON) -> bool:
-        """Return whether an earlier execution has got past the approval of this tool call, or needed none."""
-        asked, label = self._stored(f"approval/{tool}", place), f"tool/{tool}"
-        was_answered = bool(asked and asked.step and asked.step.is_completed)
-        return was_answered or self.has_begun(label, place) or has_taken_key(_scope(), self._first_name(label, place))
+    def missing_result(self, place: JSON) -> str:
+        """Return what to tell the model about a tool call that has no result when the loop is cut off."""
+        scope = self.scope or _scope()
+        has_other_names = scope.run.replay.notes.of_kind(KEPT)
+        is_waiting = not (self._may_have_run.get(str(place), True) or has_other_names)
+        return NOT_MADE if is_waiting and is_cut_for_good(scope) else NO_RESULT
+
+    def _note_start(self, label: str, place: JSON, *, may_have_run: bool) -> None:
+        is_stored = self.has_begun(label, place) or has_taken_key(_scope(), self._first_name(label, place))
+        self._may_have_run[str(place)] = self._may_have_run.get(str(place)) or may_have_run or is_stored
 
     def _stored(self, label: str, place: JSON) -> StoredCall | None:
         return _scope().run.replay.stored.by_name.get(self._first_name(label, place))
@@ -304,6 +316,8 @@ class Loop:
             return True  # A deploy has added the approval since that call, which no answer could undo.
         if not made and self.tool_calls.was_refused(f"approval/{tool}", place):
             return False
+        asked = self._stored(f"approval/{tool}", place)
+        self._note_start(f"tool/{tool}", place, may_have_run=bool(asked and asked.step and asked.step.is_completed))
         return await self.call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True) is True
 
 

@@ -77,6 +77,9 @@ async def turn(agent, text):
 class TestScenario(scenario.DurableScenario, SavedTurns):
     turn = staticmethod(turn)
 
+    async def saved_turn(self, agent, text, pay=None, **options):
+        await run_agent(bot(pay), text, session=TallystickSessions(agent.client).session(agent.name), **options)
+
     async def conversation(self, client, name):
         return [*map(message, await TallystickSessions(client).session(name).get_items())]
 

@@ -94,6 +94,10 @@ async def turn(agent, text):
 class TestScenario(scenario.DurableScenario, SavedTurns):
     turn = staticmethod(turn)
 
+    async def saved_turn(self, agent, text, pay=None, **options):
+        async with (store := TallystickConversationStore(agent.client)).turn(agent.name) as conversation:
+            await store.save(await bot(pay, **options).run(text, conversation=conversation))
+
     async def conversation(self, client, name):
         found = await TallystickConversationStore(client).load(name)
         return plain(found.messages if found else [])

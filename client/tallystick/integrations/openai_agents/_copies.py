@@ -6,7 +6,7 @@ import asyncio
 import copy
 import inspect
 import json
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -66,8 +66,6 @@ class DurableCopies:
         self.has_started = False
         self.has_guardrails = self.has_hooks = False
         self.usage: object = None
-        self.tool_items: list[dict[str, Any]] = []
-        """The tool calls that have begun, each followed by its result so far."""
         self.final_reply: list[dict[str, Any]] = []
         """The items of a complete reply that asks for no tool, unless a guardrail has to check it."""
         self._held_text: list[str] = []
@@ -75,6 +73,14 @@ class DurableCopies:
         self._agents: dict[int, Agent[Any]] = {}
         self._replies = 0
         self._places: dict[str, JSON] = {}
+        self._calls: dict[str, tuple[JSON, dict[str, Any], dict[str, Any]]] = {}
+
+    def tool_items(self) -> list[dict[str, Any]]:
+        """Return the tool calls that have begun or have asked for approval, each followed by its result so far."""
+        for place, _, result in self._calls.values():
+            if result["output"] == NO_RESULT:
+                result["output"] = self.loop.missing_result(place)
+        return [item for _, call, result in self._calls.values() for item in (call, result)]
 
     def agent(self, given: Agent[Any]) -> Agent[Any]:
         """Return the copy of an agent, which hands off to copies."""
@@ -248,14 +254,10 @@ class DurableCopies:
         place = self._places[context.tool_call_id]
         if self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
             return REFUSED
-        call: Any = context.tool_call
-        result = dict(agents.ItemHelpers.tool_call_output_item(call, NO_RESULT))
-        # With its id, OpenAI would demand the reasoning that came before the call.
-        self.tool_items += [call.model_dump(exclude={"id"}, exclude_none=True), result]
+        set_output = self._keep_call(place, context.tool_call)
 
         def fill_in(stored: dict[str, Any]) -> None:
-            output = UNRELEASED if tool.tool_output_guardrails else stored.get("output", stored.get("final"))
-            result.update(agents.ItemHelpers.tool_call_output_item(call, output))
+            set_output(UNRELEASED if tool.tool_output_guardrails else stored.get("output", stored.get("final")))
 
         label, on_late = f"tool/{tool.name}", fill_in if _is_blocking(tool) else None
         stored = await self._in_tool(self.loop.call(label, place, attempt, retry, is_tool=True, on_late=on_late))
@@ -267,6 +269,13 @@ class DurableCopies:
         if "final" in stored:
             return TypeAdapter(final_type or Any).validate_json(json.dumps(stored["final"]))
         return stored["output"]
+
+    def _keep_call(self, place: JSON, call: Any) -> Callable[[object], None]:
+        """Add a call to `tool_items`. Return a function that sets its output in place, even while the turn is saved."""
+        result = dict(agents.ItemHelpers.tool_call_output_item(call, NO_RESULT))
+        # With its id, OpenAI would demand the reasoning that came before the call.
+        self._calls[str(place)] = place, call.model_dump(exclude={"id"}, exclude_none=True), result
+        return lambda output: result.update(agents.ItemHelpers.tool_call_output_item(call, output))
 
     async def _admit(
         self, tool: FunctionTool, guardrail: agents.ToolInputGuardrail[Any], data: agents.ToolInputGuardrailData
@@ -287,8 +296,11 @@ class DurableCopies:
         asks = loop.has_begun(f"approval/{tool.name}", place) or (
             not loop.has_begun(f"tool/{tool.name}", place) and await _needs_approval(tool, data.context)
         )
-        if asks and not await self._in_tool(loop.approve(place, tool.name, _parsed(arguments))):
-            return ToolGuardrailFunctionOutput.reject_content(_DECLINED)
+        if asks:
+            set_output = self._keep_call(place, data.context.tool_call)
+            if not await self._in_tool(loop.approve(place, tool.name, _parsed(arguments))):
+                set_output(_DECLINED)
+                return ToolGuardrailFunctionOutput.reject_content(_DECLINED)
         return ToolGuardrailFunctionOutput.allow()
 
     async def _in_tool(self, call: Awaitable[T]) -> T:

@@ -126,8 +126,8 @@ async def _run(
                 await session.store()
         except asyncio.CancelledError:
             reply = copies.final_reply if is_cancelled(copies.loop.scope) else []
-            if session is not None and (copies.tool_items or reply) and saves_cut_turn(copies.loop.scope):
-                await session.store(copies.tool_items, reply)
+            if session is not None and (copies.tool_items() or reply) and saves_cut_turn(copies.loop.scope):
+                await session.store(copies.tool_items(), reply)
                 copies.loop.unsaved.withdraw()
             raise
         except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered):

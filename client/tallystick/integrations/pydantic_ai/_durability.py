@@ -70,8 +70,8 @@ class _AgentRun:
     has_tool_calls: bool = False
     final_reply: ModelResponse | None = None
     late_results: list[ToolReturnPart] = field(default_factory=list)
-    tool_places: list[JSON] = field(default_factory=list)
-    unapproved: set[str] = field(default_factory=set)
+    tool_places: dict[str, JSON] = field(default_factory=dict)
+    """By their ids, the places of the last reply's tool calls that the agent has reached."""
 
 
 _RUNNING: Final[ContextVar[_AgentRun | None]] = ContextVar("tallystick_pydantic_ai_loop", default=None)
@@ -242,11 +242,9 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         loop, calls = _loop_of(self.name, ctx), {call.tool_call_id: call for call in requests.approvals}
         loop.tool_calls.check_reached(besides=[_place(ctx, key) for key in calls])
         asked = [loop.approve(_place(ctx, key), call.tool_name, call.args_as_dict()) for key, call in calls.items()]
-        try:
-            return DeferredToolResults(approvals=dict(zip(calls, await asyncio.gather(*asked), strict=True)))
-        except asyncio.CancelledError:
-            _keep_unapproved(ctx, requests)
-            raise
+        if running := _RUNNING.get():
+            running.tool_places |= {key: _place(ctx, key) for key in calls}
+        return DeferredToolResults(approvals=dict(zip(calls, await asyncio.gather(*asked), strict=True)))
 
     async def _emit_tokens(self, ctx: RunContext[Any], stream: AsyncIterable[AgentStreamEvent]) -> None:
         async def emitting() -> AsyncIterator[AgentStreamEvent]:
@@ -301,7 +299,7 @@ class _Step:
             if loop.tool_calls.was_refused(label, place):
                 raise ModelRetry(_loops.REFUSED)
             if running := _RUNNING.get():
-                running.tool_places.append(place)
+                running.tool_places[ctx.tool_call_id] = place
         elif isinstance(kind, durable.ModelRequestId):
             label = f"model/{self.name}"
             _keep_if_final(ctx, None)
@@ -354,7 +352,7 @@ class _Step:
             added = RunUsage(requests=1) + reply.usage
             loop.tool_calls.expect(ctx.run_step, range(len(reply.tool_calls)))
             if running := _RUNNING.get():
-                running.has_tool_calls = bool(reply.tool_calls)
+                running.has_tool_calls, running.tool_places = bool(reply.tool_calls), {}
         _loops.tally(ctx.usage, added)
         return result
 
@@ -385,15 +383,6 @@ def _keep_late_result(ctx: RunContext[Any], codec: Any, stored: dict[str, Any]) 
         running.late_results.append(ToolReturnPart(ctx.tool_name or "", content, ctx.tool_call_id or ""))
 
 
-def _keep_unapproved(ctx: RunContext[Any], requests: DeferredToolRequests) -> None:
-    """Remember which calls haven't begun. A tool that raises `ApprovalRequired` itself may have acted before that."""
-    if running := _RUNNING.get():
-        for call in requests.approvals:
-            place = _place(ctx, call.tool_call_id)
-            if not (place in running.tool_places or running.loop.may_have_called(call.tool_name, place)):
-                running.unapproved.add(call.tool_call_id)
-
-
 def _keep_if_final(ctx: RunContext[Any], reply: ModelResponse | None) -> None:
     """If a reply has used up a budget, the cancel comes before the agent gets it. A hook might have redacted it."""
     if running := _RUNNING.get():
@@ -403,7 +392,8 @@ def _keep_if_final(ctx: RunContext[Any], reply: ModelResponse | None) -> None:
 
 async def _complete(turn: OpenTurn, running: _AgentRun) -> None:
     """Complete a cancelled turn before it is saved. That write would wait for the same threads."""
-    turn.loop, turn.unapproved = running.loop, running.unapproved
+    turn.loop = running.loop
+    turn.missing_results = {id_: running.loop.missing_result(place) for id_, place in running.tool_places.items()}
     if not ((scope := running.loop.scope) and _loops.is_cancelled(scope)):
         return
     turn.reply = running.final_reply

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from pydantic_ai import Conversation, capture_run_conversation
@@ -14,7 +14,7 @@ from pydantic_ai.conversation_store import ConversationStore
 from pydantic_ai.messages import ModelMessage, ModelResponse, ToolReturnPart, repair_messages
 
 from tallystick.integrations._loop_ends import saves_cut_turn
-from tallystick.integrations._loops import NO_RESULT, NOT_MADE, Loop, is_cancelled
+from tallystick.integrations._loops import NO_RESULT, Loop, is_cancelled
 from tallystick.integrations.pydantic_ai._cut_turns import save_rest
 from tallystick.runs.current import CURRENT
 
@@ -26,13 +26,13 @@ class OpenTurn:
     Attributes:
         loop: that of the agent, if the cancel has reached it.
         reply: the model's complete answer, which the agent may not have got before that cancel.
-        unapproved: the ids of the tool calls that were waiting for approval, and have not begun.
+        missing_results: by the ids of tool calls, what the model is told if they have no result.
     """
 
     new_messages: Callable[[], list[ModelMessage]]
     loop: Loop | None = None
     reply: ModelResponse | None = None
-    unapproved: Collection[str] = ()
+    missing_results: Mapping[str, str] = field(default_factory=dict)
 
     def with_reply(self) -> list[ModelMessage]:
         """Return the new messages, with the complete answer in place of the part that the agent has got."""
@@ -67,7 +67,7 @@ async def open_turn(store: ConversationStore, conversation_id: str, scope: str |
             is_needed = has_calls or (has_answer and is_cancelled(caller))
             if is_needed and captured.conversation and caller and saves_cut_turn(caller):
                 turn = replace(captured.conversation, deferred_tool_requests=None)
-                await save_rest(caller, store, turn, _with_all_results(messages, opened.unapproved), scope)
+                await save_rest(caller, store, turn, _with_all_results(messages, opened.missing_results), scope)
                 if opened.loop:
                     opened.loop.unsaved.withdraw()
             raise
@@ -75,11 +75,11 @@ async def open_turn(store: ConversationStore, conversation_id: str, scope: str |
             OPEN_TURN.set(around)
 
 
-def _with_all_results(messages: list[ModelMessage], unapproved: Collection[str]) -> list[ModelMessage]:
+def _with_all_results(messages: list[ModelMessage], texts: Mapping[str, str]) -> list[ModelMessage]:
     """Give each open tool call a result. Pydantic AI's own text suggests that the call had no effect."""
     repaired = repair_messages(messages)
     for message in repaired:
         for part in message.parts:
             if isinstance(part, ToolReturnPart) and part.outcome == "interrupted":
-                part.content = NOT_MADE if part.tool_call_id in unapproved else NO_RESULT
+                part.content = texts.get(part.tool_call_id, NO_RESULT)
     return repaired
