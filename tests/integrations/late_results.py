@@ -1,5 +1,6 @@
-"""A test for the adapters whose tool calls are steps."""
+"""Tests of blocking tools that outlast their turns."""
 
+import asyncio
 import threading
 
 import tallystick
@@ -41,3 +42,42 @@ async def check_late_result(endpoints, namespace, turn, conversation):
         assert b"paid" in step.result_json
         assert [each.text for each in await conversation(client, "ann") if each.role == "tool"] == ["paid"]
         assert (len(runs), [*(await run.info()).warnings]) == (1, [])
+
+
+async def check_result_after_deadline(endpoints, namespace, turn, *, then_waits):
+    """Let `turn(agent, tool)` lose a race while its blocking tool is paying. Return the run's warning."""
+    may_end, runs, winners, world.is_down = threading.Event(), [], [], False
+
+    def pay(amount: int) -> str:
+        """Pay an amount."""
+        runs.append(CURRENT.get().run)
+        assert may_end.wait(WITHIN_S)
+        return "paid"
+
+    @tallystick.step
+    async def stop():
+        await until(lambda: runs)
+
+    async def race(agent):
+        winners.append((await agent.first(turn=turn(agent, pay), stop=stop()))[0])
+
+    @tallystick.workflow(strict=True)
+    async def impatient(agent, then_waits):
+        await race(agent)
+        if then_waits:
+            await agent.receive()
+
+    async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(impatient):
+        run = await (ann := client.agent("ann")).start(impatient, then_waits)
+        await until(lambda: winners and (then_waits or runs[0].has_ended))
+        if then_waits:  # This gives the run the chance to be suspended too early.
+            await asyncio.wait([runs[0].execution.suspension.over], timeout=2)
+        may_end.set()
+        if then_waits:
+            await has_status(run, "waiting")
+            await ann.send("go on")
+        await run.result(timeout_s=WITHIN_S)
+        assert (len(runs), winners) == (1, ["stop"] * (1 + then_waits))
+        (warning,) = (await run.info()).warnings
+    assert "the tool 'pay' has finished after its turn was cut off" in warning
+    return warning

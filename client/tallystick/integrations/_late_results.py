@@ -1,21 +1,39 @@
-"""Store the result of a blocking tool that finishes after its run was cancelled, as a blocking step does."""
+"""Keep the outcome of a blocking tool that finishes after its turn.
+
+After the run's cancel, the result is stored, as that of a blocking step is. After a deadline, the code has continued
+without it, and a replay has to do the same. So the run gets a warning instead.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from typing import Any
+from contextvars import Context
+from typing import Any, Final
 
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
 from tallystick._util.shield import shield
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.log import returning
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.previews import preview_of
 from tallystick.runs.scope import Scope, outside_runs
+from tallystick.workflows.cancellation import THREAD_STEPS_S
 from tallystick.workflows.execution import execution_of
 
+_LOOK_AGAIN_S: Final = 0.1
 
-async def call_blocking(scope: Scope, body: Callable[[], Awaitable[Any]], on_late: Callable[[Any], None]) -> Any:
-    """Make one attempt at a tool. The caller gets a cancel at once, and the run's cleanup waits for the late result."""
+
+async def call_blocking(
+    scope: Scope, label: str, body: Callable[[], Awaitable[Any]], on_late: Callable[[Any], None], cut: asyncio.Event
+) -> Any:
+    """Make one attempt at a tool. The caller gets a cancel at once, and the run's cleanup waits for the late result.
+
+    Args:
+        cut: is set if the whole call is cancelled, and not if only this attempt exceeds its `timeout_s`.
+    """
     if (execution := execution_of(scope)) is None or execution.cancellation.is_delivered:
         return await body()
     cancellation, replay, task = execution.cancellation, scope.run.replay, asyncio.ensure_future(body())
@@ -27,17 +45,52 @@ async def call_blocking(scope: Scope, body: Callable[[], Awaitable[Any]], on_lat
         cause = Origin(outer=",".join(each.id for each in scope.chain[1:-1])).cause
         on_late(await replay.log.step(scope.inside, returning(result), repeats=True, cause=cause))
 
+    async def warn() -> None:
+        stored = await task
+        if cut.is_set():
+            await warn_of_late_end(scope, label, stored)
+
     try:
         return await shield(task)
     except asyncio.CancelledError:
         thread = cancellation.open_job(scope.inside)
-        if cancellation.is_delivered and (task.done() or (thread and thread.running())):
+        if not execution.suspension.over.done() and (task.done() or (thread and thread.running())):
             with outside_runs():
-                as_job(scope, store())
+                as_job(scope, store() if cancellation.is_delivered else warn())
+            keep_worker(scope)
         else:
             task.cancel()
             task.add_done_callback(lambda _: task.cancelled() or task.exception())
         raise
+
+
+def keep_worker(scope: Scope) -> None:
+    """Don't suspend the run while a thread of this step is at work, since its outcome could no longer be stored."""
+    if (execution := execution_of(scope)) is None or execution.cancellation.is_delivered:
+        return
+    suspension, cancellation, loop = execution.suspension, execution.cancellation, scope.run.loop
+    until_s = loop.time() + THREAD_STEPS_S
+
+    async def wait() -> None:
+        with suspension.calling(scope.chain[0]):
+            while cancellation.open_job(scope.inside) and loop.time() < until_s and not suspension.over.done():
+                await asyncio.wait([suspension.over], timeout=_LOOK_AGAIN_S)
+
+    loop.create_task(wait(), context=Context())
+
+
+async def warn_of_late_end(scope: Scope, label: str, outcome: JSON = None) -> None:
+    """Warn that a tool has finished after its call was cut off. Only the stored warning shows the outcome."""
+    replay, execution = scope.run.replay, execution_of(scope)
+    warn_once(
+        text := f"the tool {label.removeprefix('tool/')!r} has finished after its turn was cut off, so the model "
+        "lacks its result and may ask for it again. Check its effect"
+    )
+    if execution and not execution.suspension.over.done():
+        shown = "" if outcome is None else f" ({preview_of({'outcome': outcome}, replay.guard)})"
+        replay.notes.add_warning(digest_of(["late end", scope.id]), text + shown)
+        with outside_runs():
+            await replay.notes.write()
 
 
 def as_job(scope: Scope, work: Awaitable[Any]) -> asyncio.Future[Any]:

@@ -216,7 +216,7 @@ class Loop:
             only_asks: `body` asks a question for the framework, and does nothing else.
             on_late: the tool is a plain function, and this gets its result if it finishes after the run's cancel.
         """
-        outer = _scope()
+        outer, cut = _scope(), asyncio.Event()
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
         if not (self._labels or self.has_begun(label, place)):
             await check_replaced_steps(outer, self.name, has_key=bool(cast("list[JSON]", self.id)[1]))
@@ -242,7 +242,7 @@ class Loop:
             work = partial(call_checked, _scope(), label, body) if is_tool and outer.run.workflow else body
             execution = execution_of(outer)
             with execution.waits.cuts.following(_scope()) if execution else nullcontext():
-                return await (call_blocking(_scope(), work, on_late) if on_late else work())
+                return await (call_blocking(_scope(), label, work, on_late, cut) if on_late else work())
 
         step = replace(
             _STEP, label=label, name=label, retry=retry, is_tool=is_tool, is_effect=is_effect, only_asks=only_asks
@@ -252,7 +252,11 @@ class Loop:
                 self._replies.append(name)
                 self._last_calls.clear()
             self._last_calls[name] = label, None
-            result = await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
+            try:
+                result = await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
+            except asyncio.CancelledError:
+                cut.set()
+                raise
             self._last_calls[name] = label, result
             return result
 

@@ -2,10 +2,12 @@
 
 import pytest
 
-from tallystick.integrations.langgraph import TallystickSaver
+import tallystick
+from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tests.integrations.durable_scenario import INPUT_TOKENS, pay, refund, simulate
 from tests.integrations.langgraph.graphs import thread
 from tests.integrations.langgraph.test_run_graph import Model, chat, deploy
+from tests.integrations.late_results import check_result_after_deadline
 from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
@@ -60,3 +62,19 @@ def test_the_next_turn_has_a_reply_that_has_used_up_the_budget():
 
     deploy(graph := bot())
     assert simulate(scenario) == ["a", "done: a", "b", "done: b", "c", "done: c", "d", "done: d"]
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("then_waits", [False, True])
+async def test_a_blocking_tool_that_outlasts_a_deadline_leaves_a_warning(endpoints, namespace, then_waits):
+    def paying(agent, pay):
+        return run_graph(agent, bot(pay), {"messages": [("user", "fail")]})
+
+    @tallystick.workflow
+    async def told(agent):
+        return (await run_graph(agent, bot(), {"messages": [("user", "hi")]}))["messages"][-3].text
+
+    await check_result_after_deadline(endpoints, namespace, paying, then_waits=then_waits)
+    if not then_waits:
+        async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(told):
+            assert "has finished" in await (await client.agent("ann").start(told)).result()

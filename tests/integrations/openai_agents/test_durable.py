@@ -17,7 +17,7 @@ from tallystick.integrations.openai_agents import TallystickSessions, run_agent,
 from tallystick.runs.pitfalls import warn_once
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import Message, world
-from tests.integrations.late_results import check_late_result
+from tests.integrations.late_results import check_late_result, check_result_after_deadline
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute, replayed
 from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
 from tests.simulated.workflows.harness import happened, has_status, simulated
@@ -527,8 +527,15 @@ async def test_a_run_is_not_replayed_for_a_permit_that_its_own_tool_holds(cluste
         assert await run.result(timeout_s=120) == ["ok", "ok"]
 
 
-async def test_a_blocking_tool_that_outlasts_a_cancel_keeps_its_result(endpoints, namespace):
-    async def paying(agent, pay):
-        await run_agent(bot(pay), "fail", session=TallystickSessions(agent.client).session(agent.name))
+async def paying(agent, pay):
+    await TestScenario().saved_turn(agent, "fail", pay)
 
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("then_waits", [False, True])
+async def test_a_blocking_tool_that_outlasts_a_deadline_leaves_a_warning(endpoints, namespace, then_waits):
+    assert "paid" in await check_result_after_deadline(endpoints, namespace, paying, then_waits=then_waits)
+
+
+async def test_a_blocking_tool_that_outlasts_a_cancel_keeps_its_result(endpoints, namespace):
     await check_late_result(endpoints, namespace, paying, TestScenario().conversation)

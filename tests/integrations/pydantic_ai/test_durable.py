@@ -29,7 +29,7 @@ import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import Message, world
-from tests.integrations.late_results import check_late_result
+from tests.integrations.late_results import check_late_result, check_result_after_deadline
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute
 from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
 
@@ -526,9 +526,15 @@ def test_the_model_is_not_told_that_a_finished_call_had_invalid_arguments():
         execute(lambda _: answer(bot(next(versions))), [True])
 
 
-async def test_a_blocking_tool_that_outlasts_a_cancel_keeps_its_result(endpoints, namespace):
-    async def paying(agent, pay):
-        async with TallystickConversationStore(agent.client).turn(agent.name) as conversation:
-            await bot(pay).run("fail", conversation=conversation)
+async def paying(agent, pay):
+    await TestScenario().saved_turn(agent, "fail", pay)
 
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("then_waits", [False, True])
+async def test_a_blocking_tool_that_outlasts_a_deadline_leaves_a_warning(endpoints, namespace, then_waits):
+    assert "paid" in await check_result_after_deadline(endpoints, namespace, paying, then_waits=then_waits)
+
+
+async def test_a_blocking_tool_that_outlasts_a_cancel_keeps_its_result(endpoints, namespace):
     await check_late_result(endpoints, namespace, paying, TestScenario().conversation)

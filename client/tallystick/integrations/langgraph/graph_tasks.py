@@ -32,6 +32,7 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.errors import Invalid, Refused, TallystickError
+from tallystick.integrations._late_results import keep_worker, warn_of_late_end
 from tallystick.integrations._loops import LoopOptions, ends_turn, is_cancelled, outline, refusal_in
 from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
 from tallystick.integrations._moved_keys import check_first_key
@@ -156,11 +157,11 @@ class GraphTasks(BaseCallbackHandler):
         on_finished: Callable[[str, str], Coroutine[Any, Any, None]],
     ) -> None:
         self._on_finished = on_finished
-        """Gets the ids of the task and the call, if a tool finishes on its thread after the run's cancel."""
+        """Gets the ids of the task and the call, if a tool finishes on its thread after the run's cancel or end."""
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
         self.interrupted_steps: Final[set[str]] = set()
         self.finished_with_tools: Final[set[str]] = set()
-        self.mixes_answers = self.has_called_model = False
+        self.mixes_answers = self.has_called_model = self._was_cut = False
         self._new_failures: set[str] = set()
         self.held_starts: Final[dict[UUID, Callable[[], Awaitable[None]]]] = {}
         self.answers: Final = MissedAnswers(scope)
@@ -198,6 +199,9 @@ class GraphTasks(BaseCallbackHandler):
             with CURRENT.narrowed_by(self._scope_of_code), self.permits.running() if self.permits else nullcontext():
                 async with self._limit:
                     yield
+        except asyncio.CancelledError:
+            self._was_cut = not self._execution.suspension.over.done()
+            raise
         except TimeoutError:
             if not self._limit.expired():
                 raise
@@ -392,10 +396,9 @@ class GraphTasks(BaseCallbackHandler):
         if part and self.permits and self.permits.has_missed(run_id):
             raise Invalid(f"{part.label} has blocked the event loop, so it couldn't wait for its limit. Use ainvoke")
         self._end(run_id, None)
-        has_succeeded = isinstance(output, ToolMessage) and output.status == "success"
-        if has_succeeded and not part and running_loop() is None and is_cancelled(self._root.scope):
-            task = self._parts[run_id].ns.rpartition(":")[2]  # The cleanup waits for this thread, and so for the write.
-            run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._on_finished(task, output.tool_call_id))
+        if not part and running_loop() is None and (self._was_cut or is_cancelled(self._root.scope)):
+            # The run's cleanup and its end wait for this thread, and so for the writes.
+            run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._end_late(self._parts[run_id], output))
         if part and part.parent and not part.is_in_step:
             part.parent.results[part] = output
             if (note := self._note("result", part.scope.inside)) and content_digest(output) not in note.value["seen"]:
@@ -404,6 +407,14 @@ class GraphTasks(BaseCallbackHandler):
                     "may not fit it. Make that call in a step or in an earlier node, and send the message again"
                 )
                 raise refusal
+
+    async def _end_late(self, part: Part, output: object) -> None:
+        """Report a tool that has outlasted its turn. While the code continues, another turn may be using the thread."""
+        has_cancel = is_cancelled(self._root.scope)
+        if part.label != "model" and not has_cancel:
+            await warn_of_late_end(part.scope, part.label)
+        if isinstance(output, ToolMessage) and output.status == "success" and (has_cancel or self._run.has_ended):
+            await self._on_finished(part.ns.rpartition(":")[2], output.tool_call_id)
 
     def on_chain_end(self, *_: Any, run_id: UUID, **_event: Any) -> None:
         if due := self._due.get(self._continued.pop(run_id, "")):
@@ -560,6 +571,8 @@ class GraphTasks(BaseCallbackHandler):
             suspension.count_call(part.outer, -1)
             if is_cancel:
                 self._execution.waits.cuts.end_waits(scope, is_cut=True)
+                if part.label.startswith("tool/") and not part.runner:
+                    keep_worker(self._root.scope)
             if isinstance(error, ParentCommand | None):
                 self.answers.check_end(scope, part.label)
                 self._unsaved(scope.inside).withdraw()
