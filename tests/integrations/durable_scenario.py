@@ -33,6 +33,7 @@ SCRIPTS = {
 """The tool calls of the model's replies, before it answers with text. A payment of 0 never ends."""
 
 _STORED_WITHIN_S = 0.5
+_WITHIN_S = 600
 _PARTS = 8
 
 
@@ -303,8 +304,7 @@ class DurableScenario:
             return [*(name for name, _ in ends), await turn(agent, "bye")]
 
         async def stop(client, run):
-            while (status := await run.status()) != "waiting" and not status.has_ended:  # noqa: ASYNC110
-                await asyncio.sleep(2)
+            await _waits_or_ends(run)
             await client.agent("ann").send("stop")
             return await run.result()
 
@@ -351,8 +351,7 @@ class DurableScenario:
         turn = self.turn.function
 
         async def stop(text, delay_ms):
-            while (text, len(SCRIPTS.get(text, ()))) not in world.finished:  # noqa: ASYNC110
-                await asyncio.sleep(0.002)
+            await reply_ends(text)
             await asyncio.sleep(delay_ms / 1000)
 
         @tallystick.workflow(strict=True)
@@ -466,8 +465,7 @@ class DurableScenario:
             world.is_down = False
             async with client.worker(just_late):
                 run = await client.agent("ann").start(just_late)
-                while ("fail", 1) not in world.finished:
-                    await cluster.sleep(0.002)
+                await reply_ends("fail")
                 (deadline := world.deadline).reschedule(_now_s() + delay_ms / 1000)
                 await run.result()
             texts, expected = await self.conversation(client, "ann"), ["fail", "booked 2", "hello", "bye"]
@@ -521,8 +519,7 @@ class DurableScenario:
             world.is_down = False
             async with client.worker(self.turn):
                 run = await client.agent("ann").start(self.turn, "fail")
-                while ("fail", 1) not in world.finished:
-                    await cluster.sleep(0.002)
+                await reply_ends("fail")
                 await cluster.sleep(delay_ms / 1000)
                 await asyncio.gather(run.cancel(), run.result(), return_exceptions=True)
             texts = Counter(each.text for each in await self.conversation(client, "ann"))
@@ -573,9 +570,7 @@ class DurableScenario:
         return await (await client.agent("ann").start(self.turn, text)).result()
 
     async def _decide(self, client, run, *, approves):
-        while (status := await run.status()) != "waiting":
-            assert not status.has_ended, await run.result()
-            await asyncio.sleep(2)
+        assert await _waits_or_ends(run) == "waiting", await run.result()
         (question,) = [each async for each in client.questions()]
         assert "refund" in str(question.value)
         assert list(world.bank.values()) == [9, 9]
@@ -645,6 +640,22 @@ async def _mortal_worker(cluster, workflow, writes):
         await asyncio.sleep(0.1)  # What the framework writes while it unwinds must fail too.
         client._calls.closed = False
         await client.close()
+
+
+async def reply_ends(text):
+    """Return just after the model's last reply to a message. `until` would be too late for the races that follow."""
+    until_s = _now_s() + _WITHIN_S
+    while (text, len(SCRIPTS.get(text, ()))) not in world.finished:
+        assert _now_s() < until_s, f"the model hasn't answered {text!r}"
+        await asyncio.sleep(0.002)
+
+
+async def _waits_or_ends(run):
+    until_s = _now_s() + _WITHIN_S
+    while (status := await run.status()) != "waiting" and not status.has_ended:
+        assert _now_s() < until_s, f"the run is still {status}"
+        await asyncio.sleep(2)
+    return status
 
 
 def _now_s():

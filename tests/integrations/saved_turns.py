@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 import tallystick
-from tests.integrations.durable_scenario import INPUT_TOKENS, SCRIPTS, shown_output, simulate, world
+from tests.integrations.durable_scenario import INPUT_TOKENS, SCRIPTS, reply_ends, shown_output, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status
@@ -108,8 +108,7 @@ class SavedTurns:
         async def scenario(cluster, client, delay_ms):
             async with client.worker(self.turn):
                 run = await client.agent("ann").start(self.turn, "hello")
-                while not world.finished:
-                    await cluster.sleep(0.002)
+                await reply_ends("hello")
                 await cluster.sleep(delay_ms / 1000)
                 await asyncio.gather(run.cancel(), run.result(), return_exceptions=True)
             assert [each.text for each in await self.conversation(client, "ann")] == ["hello", "done: hello"], delay_ms

@@ -286,9 +286,7 @@ class Loop:
         return _scope().run.replay.stored.by_name.get(self._first_name(label, place))
 
     def _first_name(self, label: str, place: JSON) -> str:
-        scope = _scope()
-        digest = call_digest(label, scope.inside, {"loop": self.id, "place": place})
-        return call_name(scope.run.name, label, digest, 1)
+        return first_call_name(label, place, _scope().inside, self.id)
 
     def emit(self, text: str) -> None:
         """Add a model's text to the run's output, unless this is a subagent, which writes for another model."""
@@ -323,6 +321,11 @@ class Loop:
         asked = self._stored(f"approval/{tool}", place)
         self._note_start(f"tool/{tool}", place, may_have_run=bool(asked and asked.step and asked.step.is_completed))
         return await self.call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True) is True
+
+
+def first_call_name(label: str, place: JSON, inside: str, loop_id: JSON) -> str:
+    """Return the name of the first call at a place in a loop. `inside` names the step around that loop."""
+    return call_name(_scope().run.name, label, call_digest(label, inside, {"loop": loop_id, "place": place}), 1)
 
 
 class _Series:

@@ -41,6 +41,7 @@ from tallystick.integrations._loops import (
     LoopOptions,
     Price,
     StepOptions,
+    first_call_name,
     open_loop,
     outline,
 )
@@ -68,7 +69,7 @@ from tallystick.integrations.langgraph.graph_tasks import (
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
 from tallystick.runs.current import CURRENT
-from tallystick.runs.identity import call_digest, call_name, once_name
+from tallystick.runs.identity import once_name
 from tallystick.runs.log import returning
 from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.pitfalls import warn_once
@@ -183,6 +184,7 @@ class _Turn:
         self._execution = cast("Execution", scope.run.execution)
         self._home: list[Any] = [scope.inside, loop.id]
         """The step and the loop in which the turn began. After `keep`, they are those of the earlier code."""
+        self._name = ""
         self._checked_answers: dict[str, int] = {}
         self._saver = parts_of(saver).for_workflow(self._before_write, check_subgraph, self._checked_answers)
         counts = {name: _value_of_turn(lambda: self._name) for name in _RUN_COUNTS & graph.channels.keys()}
@@ -198,10 +200,6 @@ class _Turn:
         self._shape = self._stored_shape = shape_of(graph)
 
     @property
-    def _name(self) -> str:
-        return digest_of([self._scope.run.name, *self._home])
-
-    @property
     def _shape_key(self) -> str:
         return digest_of(["shape", self._name])
 
@@ -214,6 +212,7 @@ class _Turn:
 
         begun = await self._loop.call("graph.begin", 0, begin, ONE_ATTEMPT, may_suspend=True, is_effect=True)
         self._thread_id, self._start, self._owner, name, shape, self._home = begun
+        self._name = digest_of([self._scope.run.name, *self._home])
         if name != self._graph.get_name():
             raise Invalid(f"this turn began with a graph named {name!r}. Bring that name back and retry the run")
         note = self._scope.run.replay.notes.get(BEGUN, self._shape_key)
@@ -252,10 +251,7 @@ class _Turn:
     ) -> Any:
         """Make a later step of the turn. A decision to keep its first step holds for this one too."""
         scope, notes = self._scope, self._scope.run.replay.notes
-
-        def name_in(inside: str, loop: JSON) -> str:
-            return call_name(scope.run.name, label, call_digest(label, inside, {"loop": loop, "place": place}), 1)
-
+        name_in = partial(first_call_name, label, place)
         own, stored = name_in(scope.inside, self._loop.id), name_in(*self._home)
         kept = notes.get(KEPT, key := digest_of(own))
         if own == stored and kept:  # That decision has been withdrawn.
