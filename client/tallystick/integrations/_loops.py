@@ -272,7 +272,7 @@ class Loop:
         return self._stored(label, place) is not None
 
     def missing_result(self, place: JSON) -> str:
-        """Return what to tell the model about a tool call that has no result when the loop is cut off."""
+        """Return the text that the model gets for a tool call that has no result when the loop is cut off."""
         scope = self.scope or _scope()
         has_other_names = scope.run.replay.notes.of_kind(KEPT)
         is_waiting = not (self._may_have_run.get(str(place), True) or has_other_names)

@@ -26,7 +26,7 @@ class OpenTurn:
     Attributes:
         loop: that of the agent, if the cancel has reached it.
         reply: the model's complete answer, which the agent may not have got before that cancel.
-        missing_results: by the ids of tool calls, what the model is told if they have no result.
+        missing_results: by the ids of tool calls, the text that the model gets if they have no result.
     """
 
     new_messages: Callable[[], list[ModelMessage]]
