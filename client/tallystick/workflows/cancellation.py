@@ -16,9 +16,10 @@ import math
 from collections import Counter
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Final
+from typing import Final, Protocol
 
 from tallystick._model.digests import digest_of
+from tallystick.errors import TallystickError
 from tallystick.runs.failures import cancels_of_task
 from tallystick.runs.identity import CHILD
 from tallystick.runs.notes import CANCELLED, Note
@@ -28,20 +29,36 @@ from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.threads import POOL_TASK, PoolTask
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.code import Code
+from tallystick.workflows.progress import Progress
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Cancelled
 
 THREAD_STEPS_S: Final = 600.0
 """How long the cleanup of a cancelled run, and the end of any run, wait for a step that still works on a thread."""
 
+SLOW_REPLAY_S: Final = 60.0
+"""How long a cancel waits for the next call of a replay that has not yet come as far as the run had."""
+
 _QUIET_S: Final = 2.0
 """A replay that makes no call gets the cancel after this long, if nothing suggests that it will make one."""
-_LONGEST_S: Final = 60.0
-"""The same, whatever its tasks are doing."""
 _LOOK_AGAIN_S: Final = 0.1
 _PLACE, _ENDED, _CONTINUED, _OWN, _LEFT = "place", "ended", "continued", "own", "left"
 
 logger = logging.getLogger(__name__)
+
+
+class EarlyCancels(Protocol):
+    """What happens if a cancel would stop a replay too early. `cancelled_replay.py` implements it."""
+
+    @property
+    def may_hold(self) -> bool:
+        """Whether the run can be held before its cancel."""
+
+    async def hold(self, call: Call) -> None:
+        """Hold the run at a call."""
+
+    def warn_if_early(self) -> None:
+        """Give the run a warning if the cancel that is being delivered comes too early."""
 
 
 class Cancellation:
@@ -54,6 +71,10 @@ class Cancellation:
     def __init__(self, stored: workflow_pb2.RunInfo, scope: Scope, code: Code, suspension: Suspension) -> None:
         self.is_wanted = bool(stored.cancel)
         self.is_delivered = False
+        self.progress: Final = Progress(scope, stored.retries)
+        self.early: EarlyCancels | None = None
+        self._making: dict[str, Call] = {}
+        """The calls in progress outside steps that had no stored outcome, and are being made."""
         self.own_errors: Final[dict[str, BaseException]] = {}
         """The last `CancelledError` that each step has raised by itself, by its label, with the newest at the end."""
         self._is_replaying = stored.has_run_before
@@ -77,7 +98,7 @@ class Cancellation:
         self._open: dict[str, int] = {}
         """For each call in progress outside steps, the cancels that its task had before. A `TaskGroup` leaves one."""
         self._returned = 0
-        self._returned_s = 0.0
+        self._returned_s = self._looked_s = 0.0
         self._to_reach: set[str] = set()
         """The keys of the calls that were in progress when an earlier execution got the cancel."""
         self._reached: set[str] = set()
@@ -112,6 +133,7 @@ class Cancellation:
         if self._code.is_blocking:
             self.interrupt_waits()
         elif self._code.future is not None and self._delivering is None and not self._suspension.over.done():
+            self._looked_s = self._loop.time()
             with outside_runs():
                 self._delivering = asyncio.create_task(self._deliver_when_due())
 
@@ -126,6 +148,7 @@ class Cancellation:
 
     def call_begins(self, call: Call) -> None:
         """Record a call that has got its key."""
+        self.progress.call_begins(call)
         inside = call.caller.scope.inside
         self._outermost[call.name] = self._outermost.get(inside, call.key)
         if self._code.is_blocking or call.caller.is_thread:
@@ -137,6 +160,8 @@ class Cancellation:
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call."""
+        self.progress.call_ends(call)
+        self._making.pop(call.key, None)
         self._outermost.pop(call.name, None)
         self._tasks.pop(call.name, None)
         self.rests(call)
@@ -163,6 +188,8 @@ class Cancellation:
                     raise
         if not call.has_outcome:
             self._is_replaying = False
+            if not call.caller.scope.inside:
+                self._making[call.key] = call
             if self.is_delivered and not call.caller.scope.inside:
                 await self.wait_for_threads(is_cleanup=True)
             if call.caller.is_thread:
@@ -226,6 +253,11 @@ class Cancellation:
                     self.rests(call)
             await asyncio.wait([self._suspension.over], timeout=_LOOK_AGAIN_S)
 
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the code may not have come as far as an earlier execution."""
+        return self._is_replaying
+
     def may_first_reach(self, call: Call) -> bool:
         """Return whether no execution has got the cancel yet, and none has got past this call without an outcome."""
         is_passed = self._note(_LEFT, call.key) or self._scope.run.replay.notes.get(CANCELLED, _own_key(call))
@@ -253,6 +285,8 @@ class Cancellation:
                 raise Cancelled from None
             finally:
                 del self._held[call.key]
+        elif self.early and self._is_pending and self._earlier is None:
+            self.early.warn_if_early()
         if self._code.is_blocking or not call.has_outcome:
             self.raise_in_thread(call.name)
 
@@ -343,12 +377,17 @@ class Cancellation:
 
     async def _deliver_when_due(self) -> None:
         """Results that the code has not seen yet come first, and later ones wait behind the cancel."""
-        await self._scope.order.wait(math.inf)
-        while not ((is_same_place := self._is_at_earlier_place()) or self._is_due_elsewhere()):
-            self._news = self._loop.create_future()
-            news = [self._news, *self._code.survey().wake_ups()]
-            await asyncio.wait(news, timeout=_LOOK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
-            await self._scope.order.wait(math.inf)
+        is_same_place = await self._until_due()
+        early = self.early if self.early and self.early.may_hold else None
+        if self._earlier is None and (self._is_replaying or early):
+            # The stored calls are read only now, when few of them are left.
+            with suppress(TallystickError), self._suspension.reaching_store():
+                await self.progress.load()
+            self._is_replaying |= self.progress.unasked_effect() is not None
+            if self._is_replaying:
+                await self._until_due()
+            if early and self._making and self.progress.unasked_effect():
+                await early.hold(next(iter(self._making.values())))
         self._deliver(is_same_place=is_same_place)
         held = dict(self._held)
         await self._scope.order.wait(math.inf)  # By then it has reached the calls that the function's task awaits.
@@ -358,8 +397,23 @@ class Cancellation:
             elif not released.done():  # It was shielded, or ran in the background.
                 released.set_result(None)
 
+    async def _until_due(self) -> bool:
+        """Wait until the cancel is due, and return whether the code is where an earlier execution got it."""
+        while True:
+            await self._scope.order.wait(math.inf)
+            now_s = self._loop.time()
+            blocked_s, self._looked_s = max(0, now_s - self._looked_s - _LOOK_AGAIN_S), now_s
+            self._returned_s = min(now_s, self._returned_s + blocked_s)  # The code could not continue meanwhile.
+            if (is_same_place := self._is_at_earlier_place()) or self._is_due_elsewhere():
+                return is_same_place
+            self._news = self._loop.create_future()
+            news = [self._news, *self._code.survey().wake_ups()]
+            await asyncio.wait(news, timeout=_LOOK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
+
     def _deliver(self, *, is_same_place: bool) -> None:
         if self._earlier is None:
+            if self.early:
+                self.early.warn_if_early()
             self._note_place(list(self._open))
         elif not (is_same_place or self._is_stopped or (self._to_reach and self._to_reach <= self._held.keys())):
             self._warn_of_other_place()
@@ -382,20 +436,38 @@ class Cancellation:
 
     def _is_due_elsewhere(self) -> bool:
         """Return whether to wait no longer for kept results, or for the place of an earlier execution."""
-        if not self._is_replaying:
+        if not self._is_replaying or (self._making and not self.progress.unasked_effect()):
             return True
         code, quiet_s = self._code, self._loop.time() - self._returned_s
         will_leave = self._last_kept and any(self._note(_LEFT, key) for key in self._held)
-        if quiet_s >= _LONGEST_S:
+        if quiet_s >= SLOW_REPLAY_S:
             if will_leave or (self._last_kept and not self._held):
                 self._warn_of_other_place()
             return True
         if will_leave or self._suspension.calls > len(self._held):
             return False
         is_expected = self._earlier is not None or (self._last_kept and not code.is_main_in_call)
-        if is_expected and code.may_continue():
+        if (is_expected and code.may_continue()) or self._is_on_its_way():
             return False
         return bool(self._held) or self._is_stopped or (quiet_s >= _QUIET_S and not code.survey().has_timer())
+
+    def _is_on_its_way(self) -> bool:
+        """Return whether the stored facts say that the code will make another call."""
+        progress = self.progress
+        if self._earlier is not None:
+            may_come = not self._held or self._code.has_hidden_tasks
+            return may_come and self._held.keys() < self._to_reach and not self._is_stopped
+        if not self._held:  # A run that has never lost a worker has given up its last one in a call.
+            return bool(progress.lacks_wait() or progress.unasked_call() or not self._stored.recoveries)
+        # The steps of a background task, such as a heartbeat, could take as long again as they did at first.
+        unasked = progress.unasked_effect() if self._code.is_main_in_call else progress.unasked_call()
+        return bool(unasked or progress.lacks_wait()) and self.may_continue()
+
+    def may_continue(self) -> bool:
+        """Return whether a task may be on its way to a call. Those of a framework count unless a call is new."""
+        stored, progress = self._scope.run.replay.stored, self.progress
+        are_known = (stored.get(each.name) or each.label in progress.waits for each in progress.open.values())
+        return self._code.may_continue() or (self._code.has_hidden_tasks and all(are_known))
 
     @property
     def _is_stopped(self) -> bool:

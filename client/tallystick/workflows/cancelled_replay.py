@@ -1,12 +1,17 @@
 """Keeps changed code from getting a cancel too early, which would skip the cleanup of the run's stored effects.
 
-A replay gets the cancel at its first new call. If it hasn't asked for all stored effects by then, a strict run is held
-at that call. A block of `Agent.limit` does nothing by itself, so any run enters that instead. A strict run is
-also held if a new error has led to the call, which may then be the cleanup itself.
+A replay gets the cancel at its first new call. If it hasn't asked for all stored effects by then, or hasn't come to the
+run's last call after them, a strict run is held at that call, and any other gets a warning. A block of `Agent.limit`
+does nothing by itself, so any run enters that instead. A strict run is also held if a new error has led to the call,
+which may then be the cleanup itself.
+
+A cancel can also come during a replay, as when a changed step uses up the budget. While stored effects are unasked, a
+strict run lets that step finish and continues its replay. It is held if the step takes longer than `SLOW_REPLAY_S`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import Final
 
@@ -16,42 +21,70 @@ from tallystick.runs.identity import LIMIT
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
-from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.hold import Hold
 from tallystick.workflows.new_errors import NewErrors
+from tallystick.workflows.waits import WAITS
 
 _WARNING_KEY: Final = digest_of(["new error"])
+_EARLY_KEY: Final = digest_of(["early cancel"])
 
 logger = logging.getLogger(__name__)
 
 
 class CancelledReplay:
-    """Checks the new calls of an execution whose run was cancelled before it began. `scope` is that of its code."""
+    """Checks the new calls of a replay whose run is cancelled. `scope` is that of its code."""
 
     def __init__(self, scope: Scope, cancellation: Cancellation, hold: Hold) -> None:
         self._scope, self._replay, self._cancellation, self._hold = scope, scope.run.replay, cancellation, hold
-        self._effects: list[StoredCall] | None = None
+        self._progress = cancellation.progress
         self._has_added_block = False
-        self._errors = NewErrors(scope)
+        self._errors = NewErrors(scope, self._progress)
+
+    @property
+    def may_hold(self) -> bool:
+        return self._hold.may_delay_cancel
+
+    async def hold(self, call: Call) -> None:
+        await self._hold.decide(call, [], self._error_at(call))
+
+    def warn_if_early(self) -> None:
+        progress, notes = self._progress, self._replay.notes
+        if progress.unasked_effect() or notes.get(DIVERGED, _WARNING_KEY):  # Those have their own warnings.
+            return
+        calls = progress.open.values()
+        if any(map(self._is_before_last_call, calls)) if calls else self._cancellation.is_replaying and progress.waits:
+            warning = (
+                f"a run of agent {self._scope.run.agent[1]} has got its cancel before its replay had come as far as "
+                "the run had been, so check whether a cleanup was skipped"
+            )
+            logger.warning("%s", warning)
+            notes.add_warning(_EARLY_KEY, warning)
 
     async def check(self, call: Call) -> bool:
         """Hold the run if its cancel would come too early. Return whether the call has got a stored outcome."""
         replay, divergence, name = self._replay, self._replay.divergence, call.name
-        if call.has_outcome or replay.stored.get(name) or not self._cancellation.may_first_reach(call):
+        if call.has_outcome or not self._cancellation.may_first_reach(call):
+            return False
+        if not (self.may_hold or self._cancellation.is_replaying):
+            return False
+        await self._progress.load()
+        if (begun := replay.stored.get(name)) and not (
+            (effect := self._progress.unasked_effect()) and effect.seq < begun.seq
+        ):
             return False
         if call.label == LIMIT and not call.caller.scope.inside:
             if await self._is_early(call, 0 if self._has_added_block else OTHERS_S):
                 self._has_added_block = True
                 await replay.keep(call, None)
                 return True
-        elif self._hold.may_delay_cancel and await self._is_early(call, 2 * OTHERS_S):  # Added blocks come first,
+        elif self.may_hold and await self._is_early(call, 2 * OTHERS_S):  # Added blocks come first,
             await divergence.check(call)
             if call.name == name and await self._is_early(call, 4 * OTHERS_S):  # and then calls that can be kept.
-                await self._hold.decide(call, [], self._errors.at(call))
-        if call.name == name and (error := self._errors.at(call)):
-            if self._hold.may_delay_cancel:
-                await self._hold.decide(call, [], error)
+                await self.hold(call)
+        if call.name == name and self._error_at(call):
+            if self.may_hold:
+                await self.hold(call)
             self.warn_of_error()
         return call.name != name
 
@@ -63,19 +96,31 @@ class CancelledReplay:
                 "stopped a call in its `except` or `finally` block, so check whether a cleanup was skipped"
             )
             logger.warning("%s", warning)
+            self._replay.notes.withdraw(filter(None, [self._replay.notes.get(DIVERGED, _EARLY_KEY)]))
             self._replay.notes.add_warning(_WARNING_KEY, warning)
 
+    def _error_at(self, call: Call) -> str:
+        """After a new call, an error may be the result of that call rather than of changed code."""
+        return self._errors.at(call) if self._cancellation.is_replaying else ""
+
+    def _is_before_last_call(self, call: Call) -> bool:
+        """Return whether the run has been further than a new call, and so has not made that call on its way."""
+        progress = self._progress
+        if not self._cancellation.is_replaying or call.caller.scope.inside or self._replay.stored.get(call.name):
+            return False
+        if progress.waits:
+            return call.label not in progress.waits and progress.lacks_wait()
+        may_have_waited = call.label in WAITS or call.is_limited
+        return not may_have_waited and progress.lacks_newest_call() and not self._cancellation.may_continue()
+
     async def _is_early(self, call: Call, patience_s: float) -> bool:
-        """Return whether a stored effect is still unasked once the run's other tasks have come to rest."""
-        divergence = self._replay.divergence
-        if self._effects is None:
-            self._effects = await divergence.candidates.unasked_effects(self._scope)
-        while self._effects and self._cancellation.may_first_reach(call):
-            quiet_s = self._scope.run.loop.time() - divergence.asked_s
-            if not self._effects[-1].is_unasked(self._scope):
-                self._effects.pop()
-            elif quiet_s >= patience_s and (quiet_s >= BUSY_OTHERS_S or not divergence.is_busy()):
+        """Return whether the replay is still behind once the run's other tasks have come to rest."""
+        while self._cancellation.may_first_reach(call):
+            quiet_s = self._scope.run.loop.time() - self._replay.divergence.asked_s
+            effect = self._progress.unasked_effect()
+            if not (effect or (self._is_before_last_call(call) and not self._error_at(call))):
+                break
+            if quiet_s >= patience_s and (quiet_s >= BUSY_OTHERS_S or not self._cancellation.may_continue()):
                 return True
-            else:
-                await self._replay.stored.until_asked(self._effects[-1], OTHERS_S)
+            await (self._replay.stored.until_asked(effect, OTHERS_S) if effect else asyncio.sleep(OTHERS_S))
         return False

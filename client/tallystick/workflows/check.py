@@ -155,7 +155,8 @@ class _DryExecution(Execution):
         log, writer = checker.open_log(store, run.agent), OutputWriter(store)
         super().__init__(run, workflow, log, lease, writer, checker.blocking, lambda: None, is_strict=checker.strict)
         parts = self._step_output, self._delays, self._code, self.suspension, self.cancellation
-        self._replay.control = self._dry = _DryControl(NewErrors(self._scope), run, store, *parts)
+        errors = NewErrors(self._scope, self.cancellation.progress)
+        self._replay.control = self._dry = _DryControl(errors, run, store, *parts)
         self._replay.divergence.decide = None
         self._limit_s, self._has_tried_write = checker.limit_s, False
         awaits = (
@@ -176,7 +177,7 @@ class _DryExecution(Execution):
         if not run.has_run_before:
             return result
         await self._load()
-        self._replay.before_cancel = None  # It would write, or hold the run.
+        self._replay.before_cancel = self.cancellation.early = None  # They would write, or hold the run.
         fill = self._scope.first_defaults
         function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict, fill=fill)
         with self._scope.entered():

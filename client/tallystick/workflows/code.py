@@ -74,6 +74,11 @@ class Code:
         """Whether the function's own task is in one of the run's calls."""
         return self.main is not None and self._calls.get(self.main, 0) > 0
 
+    @property
+    def has_hidden_tasks(self) -> bool:
+        """Whether a framework's loop is in a call. Its other tasks then seem to wait, whatever they are doing."""
+        return any(self._loop_calls.values())
+
     def survey(self) -> Survey:
         """Look at what the tasks and threads wait for. If that fails with this Python, the survey has none of them."""
         main, threads = (self.main, list(self._run.threads.values())) if assumptions.hold() else (None, [])

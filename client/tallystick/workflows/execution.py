@@ -216,6 +216,7 @@ class Execution:
 
     def cancel(self) -> None:
         """Give the code the cancel that is stored: now, or once it has got its kept results."""
+        self._guard_replay()
         self.cancellation.request()
 
     def hand_back(self) -> None:
@@ -340,8 +341,8 @@ class Execution:
             await self._agent.steps.load(prefix=f"{self.run.name}:")
             await self._replay.load(earlier)
             await self._hold.load()
-        if stored.cancel and stored.has_run_before:
-            self._replay.before_cancel = self._cancelled_replay.check
+        if stored.cancel:
+            self._guard_replay()
         if stored.result:  # The run has failed with this, and is retried.
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
             ending = self._replay.notes.named(failure.get("forget", ()))
@@ -349,6 +350,10 @@ class Execution:
                 self.children.unlisted_until_ms = await self.waits.now_unix_ms()
             await self._forget(failure.get("forget", ()))
             await self.children.retry(failure)
+
+    def _guard_replay(self) -> None:
+        if self._stored.has_run_before:
+            self._replay.before_cancel, self.cancellation.early = self._cancelled_replay.check, self._cancelled_replay
 
     async def _forget(self, names: Collection[str]) -> None:
         await self._replay.notes.forget(self._replay.notes.named(names))
@@ -484,6 +489,8 @@ class Execution:
     async def _store_suspension(self, request: workflow_pb2.SuspendRunRequest) -> None:
         request.agent.CopyFrom(self.store.ref(self.agent[1]))
         request.actor = self.store.actor
+        if not (self._hold.task or self.cancellation.is_wanted or request.wake_unix_ms == 1):  # It only waits.
+            self.cancellation.progress.note_waits()
         if not self.suspension.is_handed_back:  # Otherwise the code may not have got as far as the held call.
             await self._hold.end_earlier()
         await self._replay.notes.write()

@@ -1,7 +1,8 @@
 """Notices an error that changed code raises in a replay, although a call in an `except` or `finally` block hides it.
 
 An execution notes each call that it makes while handling an error of the code itself. So if a replay comes to such a
-call and finds no trace of it, no earlier execution has gone that way. Waits don't count, since 0.3.0 left no such note.
+call and finds no trace of it, no earlier execution has gone that way. 0.3.0 left no such note, so a wait counts only if
+the run has also noted its suspension.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from tallystick.runs.identity import LIMIT
 from tallystick.runs.notes import CANCELLED
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
+from tallystick.workflows.progress import Progress
 from tallystick.workflows.waits import WAITS
 
 _NOT_THE_WORKFLOWS: Final = re.compile("/tallystick/|/concurrent/futures/")
@@ -24,16 +26,16 @@ _NOT_THE_WORKFLOWS: Final = re.compile("/tallystick/|/concurrent/futures/")
 class NewErrors:
     """Looks for such an error in one replay. `scope` is that of its code."""
 
-    def __init__(self, scope: Scope) -> None:
-        self._scope = scope
+    def __init__(self, scope: Scope, progress: Progress) -> None:
+        self._scope, self._progress = scope, progress
         self._found = ""
         self._has_new_call = False
 
     def at(self, call: Call) -> str:
         """Describe the error that has led to a new call, or return ""."""
-        if not _is_new(call):
+        if not _is_new(call) or (call.label in WAITS and call.label != LIMIT and not self._progress.waits):
             return ""
-        self._has_new_call |= not (call.label == LIMIT or call.is_limited)  # Those may have waited for a permit.
+        self._has_new_call |= not (call.label in WAITS or call.is_limited)  # Those may have waited before.
         found = _own_error(self._scope, call.caller.handling)
         self._found = self._found or found
         return found
@@ -73,7 +75,7 @@ def _own_error(scope: Scope, error: BaseException | None) -> str:
 
 def _is_new(call: Call) -> bool:
     scope = call.caller.scope
-    if call.has_outcome or scope.inside or (call.label in WAITS and call.label != LIMIT):
+    if call.has_outcome or scope.inside:
         return False
     return not (scope.run.replay.stored.get(call.name) or scope.run.replay.notes.get(CANCELLED, _key(call)))
 

@@ -7,7 +7,7 @@ import pytest
 
 import tallystick
 from tallystick.workflows.hold import HOLD_S
-from tests.simulated.workflows.harness import happened, has_status, note, simulated
+from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, note, simulated
 from tests.simulated.workflows.test_check_runs import checked, repeated, waiting
 from tests.simulated.workflows.test_deploys import (
     _first_version,  # noqa: F401 - a fixture
@@ -228,3 +228,116 @@ async def test_unchanged_code_gets_its_cancel_while_it_handles_an_error(cluster,
         await has_status(run, "cancelled")
     assert happened == ["released old"]
     assert "ValueError" not in str((await run.info()).warnings)
+
+
+def after_the_payment(change, wait=lambda agent: agent.receive()):
+    async def body(agent):
+        await pay(7, "old")
+        await change(agent)
+        try:
+            await wait(agent)
+        finally:
+            await note("released old")
+
+    return body
+
+
+def added(call):
+    return lambda agent: call(agent) if code.prompt == "new" else asyncio.sleep(0)
+
+
+async def waiting_cleanup(agent):
+    await agent.receive(timeout_s=1)
+    await note("released old")
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize(
+    "body",
+    [
+        after_the_payment(lambda _: think(code.prompt)),
+        after_the_payment(added(lambda _: think("added"))),
+        after_the_payment(added(lambda agent: agent.sleep(5))),
+        failing(waiting_cleanup),
+        failing(parallel_cleanup),
+    ],
+)
+@simulated()
+async def test_a_change_after_the_last_effect_is_noticed(cluster, client, body, strict):
+    run = await cancelled_after_deploy(client, body)
+    async with client.worker(deployed, strict=strict):
+        if strict:
+            await is_held(run)
+            code.prompt = "old"
+            await cluster.sleep(HOLD_S)
+            await has_cleaned_up(run)
+        else:
+            await has_status(run, "cancelled")
+            (warning,) = (await run.info()).warnings
+            assert "cleanup was skipped" in warning
+
+
+@simulated()
+async def test_such_a_change_is_noticed_after_a_kill(cluster, client):
+    code.body = after_the_payment(lambda _: think(code.prompt))
+    async with killed_afterwards(cluster, deployed):
+        run = await client.agent("a").start(deployed)
+        await cluster.sleep(1)
+    code.prompt = "new"
+    await run.cancel()
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        await run.resolve("keep")
+        await has_cleaned_up(run)
+
+
+@simulated()
+async def test_a_reworded_question_gets_the_cancel(cluster, client):
+    body = after_the_payment(lambda _: think("same"), lambda agent: agent.ask(code.prompt))
+    run = await cancelled_after_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        await has_cleaned_up(run)
+
+
+@simulated()
+async def test_unchanged_code_gets_its_cancel_in_the_wait_of_a_handler(cluster, client):
+    async def wait(agent):
+        try:
+            int("many")
+        except ValueError:
+            await agent.receive()
+
+    run = await cancelled_after_deploy(client, after_the_payment(lambda _: think("same"), wait))
+    async with client.worker(deployed, strict=True):
+        await has_cleaned_up(run)
+
+
+@tallystick.step
+async def spend(prompt, seconds):
+    tallystick.usage(dollars=1)
+    await asyncio.sleep(seconds if prompt == "new" else 0)
+    return prompt
+
+
+@pytest.mark.parametrize(("seconds", "changes_payment"), [(0, False), (10, False), (0, True), (5000, False)])
+@simulated()
+async def test_a_budget_that_runs_out_in_a_changed_replay_keeps_the_cleanup(cluster, client, seconds, changes_payment):
+    async def body(agent):
+        text = await spend(code.prompt, seconds)
+        await agent.sleep(1)
+        await pay(7, text if changes_payment else "old")
+        try:
+            await agent.sleep(20)
+        finally:
+            await note("released old")
+
+    code.body = body
+    async with client.worker(deployed, strict=True):
+        run = await client.agent("a").start(deployed.with_options(budget={"dollars": 2}))
+        await has_status(run, "waiting")
+        code.prompt = "new"
+        await cluster.sleep(20 + min(seconds, 60))
+        if changes_payment or seconds > HOLD_S:
+            await is_held(run)
+            await run.resolve("keep")
+        await has_cleaned_up(run)

@@ -1,0 +1,98 @@
+"""What is stored about how far a run has come, so that a replay doesn't get its cancel before that point.
+
+Most waits store nothing until they end. So a run that has made an effect notes in which calls it is suspended. The note
+has only their labels, since a reworded question is still the same place.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import cached_property
+from typing import Final
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.notes import BEGUN, FAILURE, WINNER
+from tallystick.runs.replay import Call
+from tallystick.runs.scope import Scope
+from tallystick.runs.stored_calls import StoredCall
+
+
+class Progress:
+    """Compares one execution with the earlier ones. `scope` is that of its code.
+
+    Attributes:
+        open: by their keys, the calls in progress outside steps.
+    """
+
+    def __init__(self, scope: Scope, retries: int) -> None:
+        self.open: Final[dict[str, Call]] = {}
+        self.is_loaded = self._has_effect = False
+        self._scope, self._replay, self._retries = scope, scope.run.replay, retries
+        self._key = digest_of(["suspended", retries])
+        self._calls: list[StoredCall] = []
+        self._effects: list[StoredCall] = []
+
+    def call_begins(self, call: Call) -> None:
+        """Record a call that has got its key."""
+        if not call.caller.scope.inside:
+            self.open[call.key] = call
+
+    def call_ends(self, call: Call) -> None:
+        """Record that the code gets the outcome of a call."""
+        self.open.pop(call.key, None)
+        self._has_effect |= bool(call.effect) or call.once_per is not None or self._replay.reads_key(call.label)
+
+    def note_waits(self) -> None:
+        """Remember the calls in which the run is being suspended."""
+        if self.open and (self._has_effect or self._replay.notes.get(BEGUN, self._key)):
+            self._replay.notes.replace(BEGUN, self._key, {"waits": [each.label for each in self.open.values()]})
+
+    @cached_property
+    def waits(self) -> Counter[str]:
+        """The labels of the calls in which the run was suspended, unless it has continued since."""
+        notes = self._replay.notes
+        if (note := notes.get(BEGUN, self._key)) is None:
+            return Counter()
+        seqs = [each.seq for kind in (FAILURE, WINNER) for each in notes.of_kind(kind)]
+        return Counter(note.value["waits"] if note.seq > max([self._newest_seq, *seqs]) else ())
+
+    def lacks_wait(self) -> bool:
+        """Return whether the code has yet to come to one of those calls."""
+        return bool(self.waits and self.waits - Counter(each.label for each in self.open.values()))
+
+    async def load(self) -> None:
+        """Read the stored calls that the code has not asked for. The methods below find none before that."""
+        if not self.is_loaded:
+            candidates = self._replay.divergence.candidates
+            calls = await candidates.unasked(self._scope)
+            inner = await self._replay.stored.inside_asked_steps(calls, self._scope)
+            self._effects = sorted(await candidates.unasked_effects(self._scope), key=_last_seq)
+            self._calls = sorted((each for each in calls if each not in inner), key=_last_seq)
+            self.is_loaded = True
+
+    def unasked_call(self) -> StoredCall | None:
+        """Return the newest stored call that the code has yet to ask for."""
+        return self._last_unasked(self._calls)
+
+    def unasked_effect(self) -> StoredCall | None:
+        """Do the same for effects."""
+        return self._last_unasked(self._effects)
+
+    def lacks_newest_call(self) -> bool:
+        """Return whether the code is past an effect, but not at the run's newest call. A retry may never get there."""
+        call = self.unasked_call()
+        return self._has_effect and not self._retries and call is not None and _last_seq(call) == self._newest_seq
+
+    @cached_property
+    def _newest_seq(self) -> int:
+        stored = self._replay.stored
+        return max(map(_last_seq, [*stored.by_name.values(), *stored.lasting.values()]), default=0)
+
+    def _last_unasked(self, calls: list[StoredCall]) -> StoredCall | None:
+        while calls and not calls[-1].is_unasked(self._scope):
+            calls.pop()
+        return calls[-1] if calls else None
+
+
+def _last_seq(call: StoredCall) -> int:
+    return max(call.seq, call.step.ended_seq) if call.step else 0
