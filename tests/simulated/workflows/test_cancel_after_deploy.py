@@ -336,7 +336,7 @@ async def test_a_budget_that_runs_out_in_a_changed_replay_keeps_the_cleanup(clus
         run = await client.agent("a").start(deployed.with_options(budget={"dollars": 2}))
         await has_status(run, "waiting")
         code.prompt = "new"
-        await cluster.sleep(20 + min(seconds, 60))
+        await cluster.sleep(20 + min(seconds, 120))
         if changes_payment or seconds > HOLD_S:
             await is_held(run)
             await run.resolve("keep")
