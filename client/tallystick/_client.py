@@ -714,6 +714,8 @@ class Client:
 
         Raises:
             Invalid: A workflow is of the wrong kind for this client, as for `worker`.
+            Unavailable: The program declares a limit or a budget, and a node is too old for that (`BEHIND`). With only
+                the right `read`, the check can miss such a node.
         """
         return await Checker(
             self._workflows,

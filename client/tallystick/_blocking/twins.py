@@ -662,6 +662,8 @@ class SyncClient:
 
         Raises:
             Invalid: A workflow is of the wrong kind for this client, as for `worker`.
+            Unavailable: The program declares a limit or a budget, and a node is too old for that (`BEHIND`). With only
+                the right `read`, the check can miss such a node.
         """
         return sync_check(
             self,

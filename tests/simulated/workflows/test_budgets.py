@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 from contextlib import nullcontext, suppress
 from decimal import Decimal
 
@@ -175,6 +176,19 @@ async def test_the_new_options_are_refused_until_all_nodes_know_them(cluster, cl
             await call()
     await agent.start("other", id="plain")
     assert [each.id async for each in client.runs()] == ["plain"]
+
+
+@pytest.mark.usefixtures("_older_node")
+@simulated()
+async def test_a_check_refuses_limits_and_budgets_that_a_node_does_not_know(cluster, client, monkeypatch):
+    monkeypatch.setattr("tallystick._model.limit.HAS_LIMITS", has_limits := threading.Event())
+    monkeypatch.setattr("tallystick.workflows.check.HAS_LIMITS", has_limits)
+    assert await client.check_runs(pausing_member) == []
+    with pytest.raises(tallystick.Unavailable, match="a limit or a budget"):
+        await client.check_runs(spender)
+    tallystick.Limit("new", concurrency=1)
+    with pytest.raises(tallystick.Unavailable, match="a limit or a budget"):
+        await client.check_runs(pausing_member)
 
 
 @simulated()
