@@ -128,7 +128,7 @@ class LoopOptions:
         model, tool = self._given
         return LoopOptions(_merged(model, model_calls), _merged(tool, tool_calls), price or self._price)
 
-    def report(self, model: str, input_tokens: int, output_tokens: int) -> None:
+    def report(self, model: str, input_tokens: int, output_tokens: int, *, is_cut: bool = False) -> None:
         """Add one model call to the usage of the current step. Raises `Invalid` if a budget can't count it."""
         unknown: dict[str, str] = {}
         if has_tokens := input_tokens or output_tokens:
@@ -141,7 +141,8 @@ class LoopOptions:
             usage(dollars=dollars)
         elif _dollars(price, model, _MILLION, _MILLION):  # A free model needs no counts.
             unknown["dollars"] = _NO_TOKENS
-            warn_once(f"the model {model!r} {_NO_TOKENS}")
+            if not is_cut:
+                warn_once(f"the model {model!r} {_NO_TOKENS}")
         execution = execution_of(scope.run.payer or scope) if (scope := CURRENT.get()) else None
         for name, why in unknown.items():
             if execution and name in execution.budgeted:

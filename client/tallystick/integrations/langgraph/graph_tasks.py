@@ -32,6 +32,7 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.errors import Invalid, Refused, TallystickError
+from tallystick.integrations._cut_calls import PartialUsage
 from tallystick.integrations._late_results import keep_worker, warn_of_late_end
 from tallystick.integrations._loops import LoopOptions, ends_turn, is_cancelled, outline, refusal_in
 from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
@@ -83,6 +84,8 @@ class Part:
         runner: the asyncio task that executes it, unless it is on a thread or has failed.
         asked_for: the ids of the tool calls that its own model calls have returned.
         refused_calls: the warnings that are due if it succeeds although Tallystick has refused its calls.
+        used: what a model has reported so far, until its complete reply is counted.
+        is_admitted: it has got its permit, or needs none.
         results: what its calls of models and tools have returned.
         is_function, has_uneven_tasks: it is a `@task`; only some of its own `@task` calls have ended.
     """
@@ -96,6 +99,8 @@ class Part:
     model: str = ""
     request: str = ""
     place: tuple[str, int] = ("", 0)
+    used: PartialUsage | None = None
+    is_admitted: bool = False
     is_in_step: bool = False
     is_silent: bool = False
     has_tokens: bool = False
@@ -361,20 +366,26 @@ class GraphTasks(BaseCallbackHandler):
         self.has_called_model = True
         part = self._begin_call(run_id, event, "model", None, self._options.model)
         part.model = part.model or (serialized or {}).get("name", "")
+        part.used = PartialUsage(part.model)
         part.is_silent |= TAG_NOSTREAM in (event.get("tags") or ())
         if self.permits:
             self.permits.watch_model(run_id)
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
         text = token if chunk is None else chunk.text
-        if text and (part := self._open.get(run_id)) and not part.is_silent:
+        if (part := self._open.get(run_id)) and part.used:
+            added = getattr(getattr(chunk, "message", None), "usage_metadata", None) or {}
+            part.used.has_streamed = True
+            part.used.input_tokens += added.get("input_tokens", 0)
+            part.used.output_tokens += added.get("output_tokens", 0)
+        if text and part and not part.is_silent:
             part.has_tokens = True
             with part.scope.entered():
                 emit(str(text))
 
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
         if (part := self._open.get(run_id)) and any(response.generations):
-            reply = response.generations[0][0]
+            reply, part.used = response.generations[0][0], None
             if not part.has_tokens:
                 self.on_llm_new_token(reply.text, run_id=run_id)
             message = getattr(reply, "message", None)
@@ -513,6 +524,7 @@ class GraphTasks(BaseCallbackHandler):
             if left_s is not None and part.scope.clock:
                 part.timer = self._run.loop.call_later(left_s, expire)
 
+        part.is_admitted = True
         if part.request and (timeout_s := part.retry.timeout_s):
             part.scope.clock = StepClock(timeout_s, set_left, stops_for_questions=True)
             set_left(timeout_s)
@@ -568,6 +580,7 @@ class GraphTasks(BaseCallbackHandler):
             self._new_failures.add(part.task)
 
         def end() -> None:
+            self._count_if_cut(part, error)
             suspension.count_call(part.outer, -1)
             if is_cancel:
                 self._execution.waits.cuts.end_waits(scope, is_cut=True)
@@ -594,6 +607,11 @@ class GraphTasks(BaseCallbackHandler):
                     self._execution.control.output.begin_attempt(scope, 0)  # This withdraws its text.
 
         self._on_loop(end)
+
+    def _count_if_cut(self, part: Part, error: BaseException | None) -> None:
+        if error is not None and part.used and part.is_admitted:
+            with part.scope.entered():
+                part.used.count(self._options, error)
 
     def _pass_on_refusal(self, part: Part, error: BaseException | None) -> None:
         """A `ToolNode` or middleware may catch the error of a call or a subgraph, and show it only to the model."""

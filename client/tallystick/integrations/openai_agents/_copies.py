@@ -29,6 +29,7 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
+from tallystick.integrations._cut_calls import PartialUsage
 from tallystick.integrations._loops import (
     HOOK_WARNING,
     NO_RESULT,
@@ -125,7 +126,7 @@ class DurableCopies:
     # Model calls. Both kinds store the same, so a deploy may change from one to the other.
 
     async def _respond(self, model: Model, *args: Any, **kwargs: Any) -> ModelResponse:
-        async def request() -> ModelResponse:
+        async def request(_used: PartialUsage) -> ModelResponse:
             reply = await model.get_response(*args, **kwargs)
             if not self.has_guardrails:
                 self.loop.emit(Response.model_construct(output=reply.output).output_text)
@@ -137,10 +138,12 @@ class DurableCopies:
         return reply
 
     async def _stream(self, model: Model, *args: Any, **kwargs: Any) -> AsyncIterator[ResponseCompletedEvent]:
-        async def request() -> ModelResponse:
+        async def request(used: PartialUsage) -> ModelResponse:
             response, items, kind = None, [], "no event"
             async for event in model.stream_response(*args, **kwargs):
-                kind = event.type
+                kind, used.has_streamed = event.type, True
+                if so_far := getattr(getattr(event, "response", None), "usage", None):
+                    used.input_tokens, used.output_tokens = so_far.input_tokens or 0, so_far.output_tokens or 0
                 if event.type == "response.output_text.delta":
                     self.loop.emit(event.delta)
                 elif event.type == "response.output_item.done":
@@ -163,8 +166,9 @@ class DurableCopies:
 
     async def _reply(self, model: Model, request: Any) -> ModelResponse:
         async def attempt() -> object:
-            reply = await request()
             name = str(getattr(model, "model", type(model).__name__))
+            with (used := PartialUsage(name)).counted_if_cut(self.options):
+                reply = await request(used)
             self.options.report(name, reply.usage.input_tokens, reply.usage.output_tokens)
             output = [each.to_dict(mode="json", warnings=False) for each in reply.output]
             self._keep_if_final(output)  # If it has used up a budget, the cancel comes before the SDK gets it.

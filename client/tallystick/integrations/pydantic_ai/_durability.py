@@ -44,6 +44,7 @@ from tallystick.integrations import _loops
 from tallystick.integrations._late_results import as_job
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
+from tallystick.integrations.pydantic_ai._streams import counted_if_cut, metered
 from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.current import CURRENT
@@ -159,6 +160,9 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         name = f"{kind} {scope.run.name} {scope.inside} {self.name}"
         name += "".join(each.race for each in contestants_in(scope))  # A replayed loser may not take its count.
         return durable.conversation_id_from_run_id(f"{name} {scope.counts.next(name)}")
+
+    def get_wrapper_model(self, model: Model) -> Model | None:
+        return metered(model)
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
         def check(leaf: AbstractToolset[Any]) -> None:
@@ -317,9 +321,11 @@ class _Step:
         async def attempt() -> object:
             nonlocal spent
             spent = RunUsage()
-            checked = checked_tool(params.name, ctx.deps) if is_tool else nullcontext()
+            watched = checked_tool(params.name, ctx.deps) if is_tool else nullcontext()
+            if isinstance(kind, durable.ModelRequestId):
+                watched = counted_if_cut(ctx.model.model_name, options)
             try:
-                with durable.durable_unit_scope(), _loops.tallying(ctx.usage, spent.incr), checked, _threads(params):
+                with durable.durable_unit_scope(), _loops.tallying(ctx.usage, spent.incr), watched, _threads(params):
                     work = self.operation.handler(params)
                     result = await (_on_thread(work) if is_tool and _is_blocking(params) else work)
             except Exception as error:

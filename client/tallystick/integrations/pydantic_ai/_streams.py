@@ -1,0 +1,49 @@
+"""Read the usage of a stream that doesn't finish. Neither its events nor its error give access to that."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from typing import Any, Final
+
+from pydantic_ai.models import Model, StreamedResponse
+from pydantic_ai.models.wrapper import WrapperModel
+
+from tallystick.integrations._cut_calls import PartialUsage
+from tallystick.integrations._loops import LoopOptions
+
+_USED: Final[ContextVar[PartialUsage | None]] = ContextVar("tallystick_pydantic_ai_stream", default=None)
+
+
+@contextmanager
+def counted_if_cut(model: str, options: LoopOptions) -> Iterator[None]:
+    """Count the model call in the block if it is cut off."""
+    around = _USED.get()
+    _USED.set(used := PartialUsage(model))
+    try:
+        with used.counted_if_cut(options):
+            yield
+    finally:
+        _USED.set(around)
+
+
+def metered(model: Model) -> Model | None:
+    """Return a wrapper that reports to the block of `counted_if_cut` around the caller, or None outside one."""
+    return _MeteredModel(model, used) if (used := _USED.get()) else None
+
+
+class _MeteredModel(WrapperModel):
+    def __init__(self, wrapped: Model, used: PartialUsage) -> None:
+        super().__init__(wrapped)
+        self._used = used
+
+    @asynccontextmanager
+    async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncGenerator[StreamedResponse]:
+        async with self.wrapped.request_stream(*args, **kwargs) as stream:
+            try:
+                yield stream
+            finally:
+                used = self._used
+                used.model, used.has_streamed = stream.model_name, True
+                used.input_tokens, used.output_tokens = stream.usage.input_tokens, stream.usage.output_tokens

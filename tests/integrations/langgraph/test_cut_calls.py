@@ -1,0 +1,34 @@
+"""The usage of model calls that are cut off."""
+
+import pytest
+from langchain_core.language_models import BaseChatModel
+from langchain_core.messages import AIMessageChunk
+from langchain_core.outputs import ChatGenerationChunk
+from langgraph.graph import MessagesState, StateGraph
+
+from tallystick.integrations.langgraph import run_graph
+from tests.integrations.cut_calls import CutCalls
+
+pytestmark = pytest.mark.slow
+
+
+class TestCutCalls(CutCalls):
+    async def say(self, agent, stream, **options):
+        class Streaming(BaseChatModel):
+            @property
+            def _llm_type(self):
+                return "streaming"
+
+            def _generate(self, *_args, **_options):
+                raise NotImplementedError
+
+            async def _astream(self, *_args, **_options):
+                async for tokens in stream():
+                    used = {"input_tokens": tokens, "output_tokens": 0, "total_tokens": tokens}
+                    yield ChatGenerationChunk(message=AIMessageChunk("Well", usage_metadata=used if tokens else None))
+
+        async def think(state):
+            return {"messages": [await Streaming().ainvoke(state["messages"])]}
+
+        graph = StateGraph(MessagesState).add_node(think).set_entry_point("think").compile()
+        await run_graph(agent, graph, {"messages": [("user", "go")]}, **options)
