@@ -7,7 +7,7 @@ import functools
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
-from typing import Any, Generic, Literal, TypeVar, cast
+from typing import Any, Final, Generic, Literal, TypeVar, cast
 
 from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.digests import digest_of
@@ -17,7 +17,7 @@ from tallystick._model.shaped import with_shape, without_shape
 from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick._rpc.for_run import for_run
 from tallystick._util.must_await import must_await
-from tallystick.errors import Compacted, Conflict, Invalid, Reason, TallystickError, Unavailable
+from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, TallystickError, Unavailable
 from tallystick.runs.former_calls import Values
 from tallystick.runs.json_conversion import Types, sent_shape
 from tallystick.runs.large_results import payload_reference
@@ -47,6 +47,9 @@ from tallystick.workflows.values import (
 )
 
 ResultT = TypeVar("ResultT")
+
+_AWAITED_READS: Final = 10
+"""Number of awaited runs that `RunHandle.info` reads to find one that is held."""
 
 
 class RunHandle(Generic[ResultT]):
@@ -121,9 +124,19 @@ class RunHandle(Generic[ResultT]):
         run, info = found.run, await self._store.info(found.run, found.now_unix_ms, is_paused=found.is_paused)
         info = replace(info, warnings=(*await self._store.warnings(run), *budget_warnings(run)))
         info = replace(info, arguments=without_details(await self._store.load(run.arguments)))
+        if info.status is RunStatus.WAITING and (held := await self._first_held(run)):
+            return replace(info, detail=f"{info.detail}; run {held.id} of agent {held.agent} is held")
         if info.status is RunStatus.FAILED:
             return replace(info, error=await self._store.error_text(run))
         return replace(info, result=await self._store.load(run.result)) if info.status is RunStatus.DONE else info
+
+    async def _first_held(self, run: workflow_pb2.RunInfo) -> workflow_pb2.RunName | None:
+        readable = [each for each in run.awaited if each.id]
+        for each in readable[:_AWAITED_READS]:
+            with suppress(Refused):  # It may just have been deleted.
+                if any(map(is_hold, (await self._store.get(each.agent, each.id, is_brief=True)).run.questions)):
+                    return each
+        return None
 
     async def cancel(self, *, force: bool = False, descendants: bool = False) -> None:
         """Cancel the run and its children, without waiting for their ends. A run that has ended stays as it is.

@@ -67,6 +67,7 @@ class RunInfo:
 
     Attributes:
         detail: says why the run is not running, at which limit it waits, or why it was cancelled; otherwise "".
+            `RunHandle.info` also says here if one of the first ten runs that it waits for is held.
         parent: the run that started it, or None.
         schedule: the name of the schedule that started it, or "".
         due: when a queued run is due, or when a waiting one wakes at the latest; otherwise None.

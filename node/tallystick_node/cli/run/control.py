@@ -174,7 +174,8 @@ def cancel(
 ) -> None:
     """Cancel a run and its children, or all runs that filters select.
 
-    A queued run ends at once. A run that has begun ends when a worker has executed its cleanup code.
+    A queued run ends at once. A run that has begun ends when a worker has executed its cleanup code. A held child
+    can stay held, with its permits, after its parent has ended. `tallystick run list --status held` shows it.
 
     \b
     Examples:
