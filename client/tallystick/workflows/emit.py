@@ -55,7 +55,11 @@ def emit(value: object) -> Emitted:
 def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None:
     """Add figures, such as tokens or cost, to the current step. Outside a workflow it does nothing.
 
-    `RunInfo.usage` has the sums of a run and its children. Attempts that fail count too, since they were paid for.
+    `RunInfo.usage` has the sums of a run and its children. What a failed attempt has reported counts too.
+
+    If a timeout, a cancel or a broken stream cuts off a model call, a framework's adapter counts the tokens that the
+    stream has reported so far. Many streams report them only at their end, and a run with a budget then gets a warning.
+    A call whose worker is killed isn't counted, and gives no warning.
 
     Each run in a chain of successors has the sums of all the runs after it. If you delete an agent in the middle,
     earlier runs that have ended keep their sums, but may miss what is used from then on.
