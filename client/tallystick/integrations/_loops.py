@@ -36,8 +36,9 @@ from tallystick.integrations._loop_changes import APPROVAL, ToolCalls, call_chec
 from tallystick.integrations._loop_ends import LoopEnd, is_cut_for_good
 from tallystick.integrations._loop_races import take_count
 from tallystick.integrations._moved_keys import has_taken_key
+from tallystick.integrations._uncounted_calls import note_durable_loop, setting, watching_calls
 from tallystick.runs.contestants import Contestant, contestants_in, contestants_of
-from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
+from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS, OWN_COUNTS
 from tallystick.runs.http_errors import is_rejection
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.notes import BEGUN, KEPT
@@ -128,6 +129,7 @@ class LoopOptions:
         model, tool = self._given
         return LoopOptions(_merged(model, model_calls), _merged(tool, tool_calls), price or self._price)
 
+    @setting(OWN_COUNTS, ())
     def report(self, model: str, input_tokens: int, output_tokens: int, *, is_cut: bool = False) -> None:
         """Add one model call to the usage of the current step. Raises `Invalid` if a budget can't count it."""
         unknown: dict[str, str] = {}
@@ -242,7 +244,9 @@ class Loop:
                 _scope().blocking_agent = partial(_blocking_agent, BorrowedPortal(), outer.run.cancels.new_task())
             work = partial(call_checked, _scope(), label, body) if is_tool and outer.run.workflow else body
             execution = execution_of(outer)
-            with execution.waits.cuts.following(_scope()) if execution else nullcontext():
+            has_limit = bool(self.options and self.options.model.limit)
+            watching = watching_calls(outer, label, has_limit=has_limit) if is_tool else nullcontext()
+            with execution.waits.cuts.following(_scope()) if execution else nullcontext(), watching:
                 return await (call_blocking(_scope(), label, work, on_late, cut) if on_late else work())
 
         step = replace(
@@ -418,6 +422,7 @@ def open_loop(
     own_end = LoopEnd(scope)
     end = next((each.end for each in around if each.scope is scope), own_end)  # A guardrail's loop ends with its agent.
     loop = Loop(name, [kind, key, count], scope, partial(check_order, "details"), end, options)
+    note_durable_loop()
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))
     FRAMEWORK_LOOPS.set((*around, loop))
@@ -438,12 +443,8 @@ def open_loop(
 @contextmanager
 def tallying(shared: object, count: Callable[[Any], None]) -> Iterator[None]:
     """Pass to `count` what subagents in the block add to an agent's usage. A replay skips them, but needs the sum."""
-    around = _TALLIES.get()
-    _TALLIES.set((*around, (shared, count)))
-    try:
+    with setting(_TALLIES, (*_TALLIES.get(), (shared, count))):
         yield
-    finally:
-        _TALLIES.set(around)
 
 
 def tally(shared: object, added: object) -> None:

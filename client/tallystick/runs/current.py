@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
@@ -48,3 +48,12 @@ FRAMEWORK_LOOPS: Final[ContextVar[tuple[object, ...]]] = ContextVar("tallystick_
 
 IN_ADAPTER: Final = ContextVar("tallystick_in_adapter", default=False)
 """Whether the current code is an adapter that stores a framework's data, and not the user's tool."""
+
+OWN_COUNTS: Final[ContextVar[tuple[set[str], ...]]] = ContextVar("tallystick_own_counts", default=())
+"""For each watched tool or graph around the current code, what its code has passed to `note_own_count`."""
+
+
+def note_own_count(kind: Literal["usage", "permit"]) -> None:
+    """Record that the code reports usage or takes a permit by itself, so its model calls need no adapter."""
+    for each in OWN_COUNTS.get():
+        each.add(kind)

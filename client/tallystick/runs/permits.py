@@ -26,6 +26,7 @@ from tallystick._shared.calls import ClientCalls
 from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick._util.shield import shield
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError, Unavailable, Undecided
+from tallystick.runs.current import note_own_count
 from tallystick.runs.limit_block import AROUND, BLOCK
 from tallystick.runs.log import AgentLog
 from tallystick.runs.parents_place import ParentsPlace
@@ -160,6 +161,8 @@ class Permits:
 
     async def take(self, permit: Permit, call: Call) -> None:
         """Wait until a permit is held."""
+        if not permit.is_shared:
+            note_own_count("permit")
         if permit.is_held or permit.is_over:
             return
         scope = call.caller.scope

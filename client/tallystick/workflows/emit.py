@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Final
 
 from tallystick.errors import Invalid
+from tallystick.runs.current import note_own_count
 from tallystick.runs.scope import CURRENT
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.execution import execution_of
@@ -87,6 +88,7 @@ def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None
             raise Invalid(f"the name of a usage figure must be printable text of 1 to {_NAME_BYTES} bytes")
         if isinstance(amount, bool) or not isinstance(amount, int | float) or not math.isfinite(amount):
             raise Invalid(f"the usage {name!r} must be a finite number", metadata={"field": name})
+    note_own_count("usage")
     _add(workflow_pb2.OUTPUT_KIND_USAGE, figures)
 
 

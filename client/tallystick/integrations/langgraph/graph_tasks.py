@@ -37,6 +37,7 @@ from tallystick.integrations._late_results import keep_worker, warn_of_late_end
 from tallystick.integrations._loops import LoopOptions, ends_turn, is_cancelled, outline, refusal_in
 from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
 from tallystick.integrations._moved_keys import check_first_key
+from tallystick.integrations._uncounted_calls import watching_calls
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
@@ -203,7 +204,8 @@ class GraphTasks(BaseCallbackHandler):
         try:
             with CURRENT.narrowed_by(self._scope_of_code), self.permits.running() if self.permits else nullcontext():
                 async with self._limit:
-                    yield
+                    with watching_calls(self._root.scope, "a graph", has_limit=bool(self._options.model.limit)):
+                        yield
         except asyncio.CancelledError:
             self._was_cut = not self._execution.suspension.over.done()
             raise

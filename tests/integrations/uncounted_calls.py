@@ -1,0 +1,127 @@
+"""Tests of the warning about a subagent without its adapter, for each pair of the installed frameworks."""
+
+from contextlib import nullcontext
+from functools import partial
+
+import pytest
+
+import tallystick
+from tallystick.integrations._loops import ONE_ATTEMPT, LoopOptions, open_loop
+from tallystick.integrations._uncounted_calls import _add_trace_processor
+from tests.integrations.durable_scenario import simulate
+
+MODELS = tallystick.Limit("models", concurrency=1)
+BUDGET = {"dollars": 100}
+_PROGRAM = {}
+
+
+@tallystick.workflow(strict=True)
+async def with_subagent(agent):
+    await _PROGRAM["body"]()
+    await agent.sleep(5)
+
+
+@tallystick.step
+async def report_cost():
+    tallystick.usage(dollars=1)
+
+
+async def ask_pydantic_ai(*, is_durable=False):
+    from pydantic_ai import Agent
+
+    from tallystick.integrations.pydantic_ai import TallystickDurability
+
+    await Agent("test", name="sub", capabilities=[TallystickDurability()] * is_durable).run("go")
+
+
+async def ask_openai(*, is_durable=False):
+    from agents import Agent, Runner
+    from agents.testing import ScriptedModel, assistant_message
+
+    from tallystick.integrations.openai_agents import run_agent
+
+    bot = Agent(name="sub", model=ScriptedModel([[assistant_message("ok")]]))
+    await (run_agent if is_durable else Runner.run)(bot, "go")
+
+
+async def ask_langchain(*, is_durable=False):
+    from tallystick.integrations.langgraph import run_graph
+    from tests.integrations.langgraph.test_run_graph import own_agent
+
+    graph, given = own_agent(), {"messages": [("user", "hello")]}
+    if is_durable:
+        await run_graph(tallystick.current_run().agent, graph, given)
+    else:
+        await graph.ainvoke(given, stream_mode="messages")
+
+
+SUBAGENTS = {
+    "pydantic_ai": (ask_pydantic_ai, "TallystickDurability"),
+    "agents": (ask_openai, "run_agent"),
+    "langgraph": (ask_langchain, "run_graph"),
+}
+
+
+async def call_foreign_tool(_text, pay, *, price, model_calls):
+    """Stand in for the adapter of another framework, which may not be installed."""
+    with open_loop("foreign", options=LoopOptions(model_calls, None, price)) as loop:
+        loop.options.report("model", 1, 1)
+        for place in range(2):
+            await loop.call("tool/pay", place, partial(pay, 1), ONE_ATTEMPT, is_tool=True)
+        loop.unsaved.withdraw()
+
+
+@pytest.mark.slow
+class UncountedCalls:
+    """A subclass has `call_tool` as in `SubagentLimits`, and names the `framework` whose subagents it makes durable."""
+
+    framework = ""
+
+    @pytest.fixture(params=SUBAGENTS)
+    def inner(self, request):
+        module = pytest.importorskip(request.param)
+        if request.param == "agents":
+            module.set_trace_processors([])  # The default one would send traces to OpenAI.
+            _add_trace_processor.cache_clear()
+            module.set_tracing_disabled(disabled=False)
+        elif request.param == "langgraph":
+            pytest.importorskip("langchain_core")
+        yield request.param
+        if request.param == "agents":
+            module.set_tracing_disabled(disabled=True)
+
+    def _warnings(self, inner, work, budget, model_calls):
+        async def pay(amount: int) -> None:
+            """Pay an amount."""
+            await work()
+            finished.append(amount)
+
+        async def scenario(_cluster, client):
+            async with client.worker(with_subagent):
+                run = await client.agent("a").start(with_subagent.with_options(budget=budget))
+                await run.result(timeout_s=200)
+                return (await run.info()).warnings
+
+        finished, call = [], call_foreign_tool if inner == self.framework else self.call_tool
+        _PROGRAM["body"] = partial(call, "twice", pay, price=lambda *_: 1, model_calls=model_calls)
+        warnings = simulate(scenario)
+        assert len(finished) == 2
+        return warnings
+
+    @pytest.mark.parametrize(("budget", "model_calls"), [(BUDGET, {}), ({}, {"limit": MODELS})])
+    def test_a_subagent_without_its_adapter_gets_one_warning(self, inner, budget, model_calls):
+        ask, adapter = SUBAGENTS[inner]
+        assert [adapter in each for each in self._warnings(inner, ask, budget, model_calls)] == [True]
+
+    @pytest.mark.parametrize("why", ["adapter", "usage", "usage in a step", "permit", "no budget"])
+    def test_a_subagent_that_escapes_nothing_gets_no_warning(self, inner, why):
+        async def work():
+            async with tallystick.current_run().agent.limit(MODELS) if why == "permit" else nullcontext():
+                await SUBAGENTS[inner][0](is_durable=why == "adapter")
+            if why == "usage":
+                tallystick.usage(dollars=0)
+            elif why == "usage in a step":
+                await report_cost()
+
+        budget = {} if why in ("permit", "no budget") else BUDGET
+        assert not self._warnings(inner, work, budget, {} if why == "no budget" else {"limit": MODELS})
