@@ -20,6 +20,7 @@ from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, STEP, call_name, call_parts, stored_label
 from tallystick.runs.log import RunLog, returning
+from tallystick.runs.lost_tasks import LostTasks
 from tallystick.runs.mix_ups import MixUps
 from tallystick.runs.notes import DIVERGED, KEPT, PASSED, Note, Notes
 from tallystick.runs.scope import Scope
@@ -77,7 +78,7 @@ class Divergence:
         kept: by the name of a stored call, the note by which another call of this execution has kept it.
         mixed_up: the stored calls whose results may have gone to other calls.
         was_retried: the run has failed before.
-        has_lost_claim: it is a retry, and someone else has taken one of its tasks.
+        lost_tasks: those that someone else has taken before this retry.
         is_strict: the run belongs to a strict workflow or worker.
         is_busy: returns whether other tasks are known to be on their way to further calls.
         decide: gets a call, the stored ones and the warning. It holds the run, or returns None for a mere warning.
@@ -90,7 +91,8 @@ class Divergence:
         self.is_busy: Callable[[], bool] = lambda: False
         self.decide: Callable[[Call, Sequence[StoredCall], str], Awaitable[Decision | None]] | None = None
         self._agent, self._stored, self._notes, self._log = agent, stored, notes, log
-        self.was_retried = self.is_strict = self.has_lost_claim = False
+        self.was_retried = self.is_strict = False
+        self.lost_tasks: Final = LostTasks(stored, notes)
         self.mix_ups: Final = MixUps(stored, origins)
         self.candidates: Final = Candidates(stored, origins, self.mix_ups, notes, log)
         self.kept: Final[dict[str, Note]] = {}
@@ -212,7 +214,7 @@ class Divergence:
         problem = f"it calls {call.label}{_difference(call, passed[0])}, so that effect may happen twice"
         if self.first_new not in ("", call.label):
             problem += f". Its first new call was {self.first_new}"
-        if self.has_lost_claim:
+        if self.lost_tasks:
             problem += ". The run has lost a task. If the stored call was for that task, this one should be made"
         if set(passed) == await self._stored.inside_asked_steps(passed, call.caller.scope):
             problem += (

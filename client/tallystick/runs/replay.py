@@ -328,6 +328,8 @@ class Replay:
                 if control:
                     control.call_is_identified(call)
                 await self._look_up(call)
+            if self.divergence.lost_tasks:
+                self.divergence.lost_tasks.check(call)
             for each in call.contestants:
                 await each.admit(call.key, has_outcome=call.has_outcome)
             if control:

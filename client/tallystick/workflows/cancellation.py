@@ -203,7 +203,7 @@ class Cancellation:
         if call.step and call.step.step.only_asks:
             return False
         if call.label.startswith(CHILD):
-            return self._is_replaying  # The run doesn't store that a child begins.
+            return self._is_replaying  # 0.3.0 didn't store that a child begins.
         stored = replay.stored.get(call.name) if call.step or call.once_per is not None else None
         return stored is not None and not (stored.step and stored.step.ended_seq)
 

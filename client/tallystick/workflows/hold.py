@@ -153,6 +153,11 @@ class Hold:
             f"it is held, because in its replay {problem}. Deploy the earlier code again, or use the stored call with "
             f"`{command} keep`. With `repeat` in place of `keep`, the call is made again"
         )
+        if self._run.replay.divergence.lost_tasks:
+            text = (
+                f"it is held, because in its retry {problem}. Make the call with `{command} repeat`. With `keep` in "
+                "place of `repeat`, it gets the stored call's result"
+            )
         if not (keepable := [each for each in passed if await self._can_be_kept(each)]):
             text = (
                 f"it is held, because in its replay {problem}. The stored call is a child that has no result to keep. "

@@ -22,6 +22,7 @@ from tallystick._model.log import Consistency, Operation
 from tallystick._model.root_names import check_root_name
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs.contestants import contestants_in
+from tallystick.runs.lost_tasks import CLAIM_LABEL
 from tallystick.runs.notes import CLAIM, Note
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
@@ -118,14 +119,16 @@ async def claim(execution: Execution, context: str, board: str, task: str) -> Ru
 
         return await execution.run.replay.store(call, effect)
 
-    taken = cast("dict[str, Any]", await execution.run.call(scope, "agent.claim", [context, board, task], take))
+    taken = cast("dict[str, Any]", await execution.run.call(scope, CLAIM_LABEL, [context, board, task], take))
     held = _Held(execution, taken["log"], replace(wanted, holder=taken["holder"], epoch=taken["epoch"]))
+    lost, call_id = execution.run.replay.divergence.lost_tasks, held.info.holder.rpartition(":")[2]
+    lost.record_claim(call_id)
     if taken["retries"] != run.retries:
         with execution.suspension.calling(scope), scope.order.looking(), outside_runs():
             try:
                 await held.take_again()
             except StaleOwner:
-                execution.run.replay.divergence.has_lost_claim = True
+                lost.add(task, call_id)
                 raise
     execution.claims.append(held)
     return RunClaim(held)

@@ -1,0 +1,104 @@
+"""A retry that skips a lost task gives the outcomes of that task's calls to no other task."""
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+
+import tallystick
+from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
+from tallystick.testing import eventually
+from tests.simulated.workflows.harness import simulated
+from tests.simulated.workflows.test_deploys import is_held, pay, think
+
+pytestmark = pytest.mark.slow
+
+
+@tallystick.step(identified_by=())
+async def counted(task):
+    return task
+
+
+async def bot(task, key=None):
+    with open_loop("bot", key, task=asyncio.current_task(), prompt=task) as loop:
+        return await loop.call("model/bot", 1, lambda: asyncio.sleep(0, task), ONE_ATTEMPT)
+
+
+BY_ORDER = {
+    "step": lambda agent, task: counted(task),
+    "question": lambda agent, task: agent.ask("Publish it?"),
+    "message": lambda agent, task: agent.receive(),
+    "loop": lambda agent, task: bot(task),
+}
+EQUAL = {"fee": lambda agent, task: pay(1, "fee"), "id": lambda agent, task: agent.random_id()}
+BY_TASK = {
+    "argument": lambda agent, task: think(task),
+    "key": lambda agent, task: bot(task, key=task),
+    "question with id": lambda agent, task: agent.ask("Publish it?", id=task),
+}
+WORK = BY_ORDER | EQUAL | BY_TASK | {"effect": lambda agent, task: pay(1, task)}
+
+
+@tallystick.workflow(strict=True)
+async def member(agent, kind, tasks):
+    for task in tasks:
+        with suppress(tallystick.StaleOwner):
+            if task != "summary":
+                await agent.claim("plan", "tasks", task)
+            result = await WORK[kind](agent, task)
+            if task == "a":
+                raise ConnectionError
+    for _ in range(2):  # Calls after the loss are replayed as usual.
+        await counted("end")
+        await agent.sleep(30)
+    return result
+
+
+async def answer(client, kind, text):
+    async def has_answered():
+        async for each in client.questions():
+            await client.answer(each.id, text, agent="ann")
+            return True
+        return False
+
+    if kind.startswith("question"):
+        await eventually(has_answered, within_s=100, what="the run asks")
+
+
+@asynccontextmanager
+async def retried(client, kind, then="b"):
+    async with client.context("plan") as plan, client.worker(member):
+        await client.agent("ann").send("a")
+        run = await client.agent("ann").start(member, kind, ["a", then])
+        await answer(client, kind, "a")
+        with pytest.raises(ConnectionError):
+            await run.result(timeout_s=100)
+        await plan.board("tasks").claim("a")
+        await run.retry()
+        yield run
+
+
+@pytest.mark.parametrize(
+    ("kind", "then"), [(kind, "b") for kind in BY_ORDER | EQUAL] + [(kind, "summary") for kind in BY_ORDER]
+)
+@simulated(contexts=True)
+async def test_a_call_that_could_be_that_of_the_lost_task_is_refused(cluster, client, kind, then):
+    async with retried(client, kind, then) as run:
+        with pytest.raises(tallystick.Invalid, match="lost the task 'a'"):
+            await run.result(timeout_s=100)
+
+
+@pytest.mark.parametrize("kind", BY_TASK)
+@simulated(contexts=True)
+async def test_calls_that_their_task_identifies_continue(cluster, client, kind):
+    async with retried(client, kind) as run:
+        await answer(client, kind, "b")
+        assert await run.result(timeout_s=300) == "b"
+
+
+@simulated(contexts=True)
+async def test_the_hold_before_the_next_tasks_effect_advises_to_make_it(cluster, client):
+    async with retried(client, "effect") as run:
+        assert f"{run.id} repeat`" in (await is_held(run)).detail
+        await run.resolve("repeat")
+        assert await run.result(timeout_s=300) == "b"
