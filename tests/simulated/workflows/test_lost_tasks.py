@@ -26,7 +26,7 @@ async def bot(task, key=None):
 
 BY_ORDER = {
     "step": lambda agent, task: counted(task),
-    "question": lambda agent, task: agent.ask("Publish it?"),
+    "question": lambda agent, task: agent.ask("Title?", as_type=str),
     "message": lambda agent, task: agent.receive(),
     "loop": lambda agent, task: bot(task),
 }
@@ -34,7 +34,7 @@ EQUAL = {"fee": lambda agent, task: pay(1, "fee"), "id": lambda agent, task: age
 BY_TASK = {
     "argument": lambda agent, task: think(task),
     "key": lambda agent, task: bot(task, key=task),
-    "question with id": lambda agent, task: agent.ask("Publish it?", id=task),
+    "question with id": lambda agent, task: agent.ask("Title?", as_type=str, id=task),
 }
 WORK = BY_ORDER | EQUAL | BY_TASK | {"effect": lambda agent, task: pay(1, task)}
 
