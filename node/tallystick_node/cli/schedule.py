@@ -23,7 +23,7 @@ def schedule() -> None:
 @click.option("--prefix", default="", help="Only schedules of the agents whose names begin with this.")
 @connection_options
 def list_schedules(connection: Connection, prefix: str) -> None:
-    """List schedules with their next times, and mark those whose last run is held.
+    """List schedules with their next times, and mark held runs.
 
     With --json, each schedule is one line of JSON.
     """
