@@ -173,6 +173,24 @@ def test_a_streamed_run_continues_after_text_with_a_tool_call(streams):
     assert (execute(body), len(seen), [*world.bank.values()]) == ("Paid.", 2, [9])
 
 
+def test_streamed_turns_are_saved_once_each():
+    async def reply(_messages, _info):
+        yield "ok"
+
+    async def body(agent):
+        store = TallystickConversationStore(agent.client)
+        clerk = Agent(FunctionModel(stream_function=reply), name="clerk", capabilities=[TallystickDurability()])
+        for text in ("one", "two"):
+            async with store.turn("ann") as conversation:
+                async with clerk.run_stream(text, conversation=conversation) as result:
+                    await result.get_output()
+                await store.save(result)
+        await agent.sleep(60)
+        return [each.parts[0].content for each in (await store.load("ann")).messages]
+
+    assert execute(body) == ["one", "ok", "two", "ok"]
+
+
 def test_several_turns_of_one_run_are_saved_once_each():
     async def body(agent):
         store, conversation = TallystickConversationStore(agent.client), None

@@ -27,6 +27,7 @@ from pydantic_ai.conversation_store import (
     ConversationRecord,
     ConversationStore,
 )
+from pydantic_ai.result import StreamedRunResult
 
 from tallystick import ops
 from tallystick._client import Client
@@ -93,12 +94,17 @@ class TallystickConversationStore(Connected, ConversationStore):
         with _recording():
             return await super().load(conversation_id, **options)
 
-    async def save(self, conversation: Conversation | AgentRunResult[Any], **options: Any) -> list[ConversationEntry]:
+    async def save(
+        self, conversation: Conversation | AgentRunResult[Any] | StreamedRunResult[Any, Any], **options: Any
+    ) -> list[ConversationEntry]:
         """Store the new messages, and return their entries. The replay of a workflow doesn't store them again.
 
         Raises:
             ConversationConflict: the conversation was saved or deleted since it was loaded.
+            UserError: the result of `run_stream` hasn't been read to its end.
         """
+        if isinstance(conversation, StreamedRunResult):
+            conversation = conversation.result
         if (caller := CURRENT.get()) and caller in SCOPES_WITH_LOOPS:
             turn = conversation.conversation if isinstance(conversation, AgentRunResult) else conversation
             if was_cut(caller, turn):
