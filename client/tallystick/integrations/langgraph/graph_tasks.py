@@ -42,7 +42,7 @@ from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, due_nodes, skips_node
-from tallystick.runs.current import CURRENT
+from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.notes import BEGUN, Note
@@ -54,6 +54,7 @@ from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import Execution
+from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import Suspended
 
 _NS: Final = "langgraph_checkpoint_ns"
@@ -181,6 +182,7 @@ class GraphTasks(BaseCallbackHandler):
         """By the `ns` of a subgraph that continues, its checkpoint and its caller, until its due nodes have run."""
         self._continued: dict[UUID, str] = {}
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
+        self._root.is_silent = len(FRAMEWORK_LOOPS.get()) > 1  # A subagent writes for another model.
         self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
         self._parts: dict[object, Part] = {}
         """The part that each of LangChain's runs belongs to, and the part of each task by its `ns`."""
@@ -233,11 +235,16 @@ class GraphTasks(BaseCallbackHandler):
             beside = [self._open.get(each) for each in part.inner]
             if not isinstance(error, GraphBubbleUp):
                 beside += [each for each in [*self._open.values()] if each.outer is part.outer]
-            runners = {each.runner for each in beside if each and each.runner} - {own}
-            suspension, now_s = self._execution.suspension, self._run.loop.time
-            until_s = now_s() + (0 if suspension.waits else _SETTLE_S)
-            while runners and now_s() < until_s and not any(each.question for each in suspension.waits):
-                _, runners = await asyncio.wait(runners, timeout=_LOOK_AGAIN_S)
+            runners = {each.scope: each.runner for each in beside if each and each.runner and each.runner is not own}
+            waits, now_s = self._execution.suspension.waits, self._run.loop.time
+            # A call that waits for a permit may get it from the work that finishes here, and would then be cut off.
+            earlier, until_s = {each for each in waits if not each.is_at_limit}, now_s() + _SETTLE_S
+            while now_s() < until_s:
+                lasting = [each for each in waits if each.question or each in earlier]
+                busy = {task for scope, task in runners.items() if not (task.done() or _only_waits(scope, lasting))}
+                if not busy:
+                    break
+                await asyncio.wait(busy, timeout=_LOOK_AGAIN_S)
 
     def check_input(self, ns: str, found: CheckpointTuple | None, run_id: UUID, given: object) -> None:
         """Refuse to continue a subgraph with the input of another. LangGraph knows them only by their order."""
@@ -726,6 +733,14 @@ def check_subgraph(ns: str, found: CheckpointTuple | None) -> None:
 def _argument(value: object) -> object:
     """Return a digest of an argument, or its fields if it is an object that can't be converted to JSON."""
     return outline(value) if (digest := content_digest(value)) == content_digest(None) else digest
+
+
+def _only_waits(scope: Scope, waits: list[Wait]) -> bool:
+    """Return whether a scope has calls in progress, and each of them has come to one of these waits."""
+    chains = [each.inner_call.caller.scope.chain for each in waits if each.inner_call]
+    own = [chain[chain.index(scope) :] for chain in chains if scope in chain]
+    parallel_calls = sum(max(0, each.open_calls - 1) for each in {each for chain in own for each in chain})
+    return len(own) > parallel_calls
 
 
 def _innermost(part: Part, entered: Scope) -> Scope:

@@ -68,7 +68,7 @@ from tallystick.integrations.langgraph.graph_tasks import (
 )
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
-from tallystick.runs.current import CURRENT
+from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.identity import once_name
 from tallystick.runs.log import returning
 from tallystick.runs.notes import BEGUN, KEPT
@@ -113,7 +113,8 @@ async def run_graph(
     Args:
         agent: The agent of the workflow.
         graph: It has no checkpointer, or a `TallystickSaver`.
-        input, config, context: As for `graph.ainvoke`. The default `thread_id` is the agent's name.
+        input, config, context: As for `graph.ainvoke`. The default `thread_id` is the agent's name. As the subagent
+            of another framework, the graph gets a new thread below that name for each call, with or without a key.
         key: Distinguishes calls in several tasks. With a key, the default `thread_id` is `AGENT/KEY`.
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
             Its `limit` counts only the calls of LangChain's models. A node that calls a provider's SDK has to do so
@@ -143,13 +144,17 @@ async def run_graph(
     saver = graph.checkpointer or TallystickSaver(agent.client, allowed_types=allowed_types)
     if not isinstance(saver, TallystickSaver):
         raise Invalid("compile the graph for run_graph without a checkpointer, or with a TallystickSaver")
-    default: RunnableConfig = {"configurable": {"thread_id": agent.name if key is None else f"{agent.name}/{key}"}}
-    thread_id = str(merge_configs(default, graph.config, config)["configurable"]["thread_id"])
+    chosen = merge_configs(graph.config, config).get("configurable", {}).get("thread_id")
+    default = agent.name if key is None else f"{agent.name}/{key}"
+    thread_id = default if chosen is None else str(chosen)
+    is_subagent = any(each.scope in scope.chain for each in cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get()))
     options = LoopOptions(model_calls, tool_calls, price).inheriting()
     task, prompt = asyncio.current_task(), content_digest(input)
     # Under its own name, a renamed graph would begin its turn again.
     with open_loop(graph.get_name(), key, task=task, prompt=prompt, kind="LangGraph", options=options) as loop:
         loop.check_order([thread_id, sorted(graph.nodes), outline(context)])
+        if is_subagent and chosen is None:
+            thread_id = f"{agent.name}/{digest_of([scope.run.effect_seed, scope.run.name, scope.inside, loop.id])}"
         return await _Turn(scope, loop, graph, saver, options, config, context).run(thread_id, input)
 
 
