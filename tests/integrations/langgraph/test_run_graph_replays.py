@@ -12,7 +12,16 @@ from langgraph.types import RetryPolicy, interrupt
 import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, aonce, run_graph
 from tests.integrations.durable_scenario import INPUT_TOKENS, pay, simulate, world
-from tests.integrations.langgraph.test_run_graph import Model, answer_next, charge, deploy, job, outcome, sequence
+from tests.integrations.langgraph.test_run_graph import (
+    Model,
+    answer_next,
+    charge,
+    deploy,
+    deployed,
+    job,
+    outcome,
+    sequence,
+)
 from tests.integrations.loop_checks import ENDINGS, check_blocking_tool, execute
 from tests.simulated.workflows.harness import has_status
 from tests.wait import WITHIN_S, until
@@ -70,13 +79,51 @@ def test_overlapping_chains_of_tasks_warn(is_wrapped, caplog):
     assert ("match their results" in caplog.text) != is_wrapped
 
 
+@tallystick.workflow
+async def lenient_job(agent):
+    return (await run_graph(agent, deployed.graph, {"log": []}))["log"]
+
+
+@pytest.mark.parametrize(("decision", "payments"), [("keep", 1), ("repeat", 2), (None, 1)])
+def test_a_renamed_graph_holds_a_strict_run(decision, payments, monkeypatch):
+    monkeypatch.setattr("tallystick.workflows.hold.HOLD_S", 10)
+
+    async def review():
+        return interrupt("Go on?")
+
+    def deploy_as(name):
+        deploy(sequence(lambda: charge(9), review, review, name=name))
+
+    async def scenario(_cluster, client):
+        async with client.worker(job):
+            await has_status(run := await client.agent("ann").start(job), "waiting")
+            deploy_as("new")
+            assert "'old'" in (await client.check_runs(job))[0].problem
+            await answer_next(client, run, "yes")
+            await asyncio.sleep(15)
+            assert (info := await run.info()).is_held
+            assert "'old'" in info.detail
+            if decision:
+                await run.resolve(decision)
+            else:
+                deploy_as("old")
+            # A turn that begins again is also held before it repeats its step.
+            for answer in ["repeat", "yes", "yes"] if decision == "repeat" else ["yes"]:
+                await answer_next(client, run, answer)
+            assert (await run.result())[-3:] == [payments, "yes", "yes"]
+            assert decision == "repeat" or not (await run.info()).warnings
+
+    deploy_as("old")
+    simulate(scenario)
+
+
 def test_a_renamed_graph_fails_until_its_name_is_back():
     async def pay():
         return [await charge(9), interrupt("Go on?")]
 
     async def scenario(_cluster, client):
-        async with client.worker(job):
-            await has_status(run := await client.agent("ann").start(job), "waiting")
+        async with client.worker(lenient_job):
+            await has_status(run := await client.agent("ann").start(lenient_job), "waiting")
             deploy(sequence(pay, name="new"))
             await answer_next(client, run, "yes")
             with pytest.raises(tallystick.Invalid, match="'old'"):

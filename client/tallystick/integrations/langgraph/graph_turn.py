@@ -11,6 +11,7 @@ import itertools
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeAlias, TypedDict, cast
 
@@ -218,8 +219,10 @@ class _Turn:
         begun = await self._loop.call("graph.begin", 0, begin, ONE_ATTEMPT, may_suspend=True, is_effect=True)
         self._thread_id, self._start, self._owner, name, shape, self._home = begun
         self._name = digest_of([self._scope.run.name, *self._home])
-        if name != self._graph.get_name():
-            raise Invalid(f"this turn began with a graph named {name!r}. Bring that name back and retry the run")
+        if name != self._graph.get_name() and not await self._continues_turn_of(name):
+            self._loop = replace(self._loop, id=[*cast("list[JSON]", self._loop.id), self._graph.get_name()])
+            self._home = [self._scope.inside, self._loop.id]
+            return await self.run(thread_id, given)
         note = self._scope.run.replay.notes.get(BEGUN, self._shape_key)
         self._stored_shape = note.value["shape"] if note else shape
         if REFUSE_WRITE.get():  # `check_runs` enters no step, so it wouldn't get to this check.
@@ -250,6 +253,25 @@ class _Turn:
                 # The answers after a changed question no longer count.
                 answers.setdefault(each["task"], [])[each["count"] :] = [(each, answer)]
         return await self._output(end["checkpoint"])
+
+    async def _continues_turn_of(self, old_name: str) -> bool:
+        """Return whether a person lets a renamed graph continue the turn, rather than begin it again.
+
+        A strict run is held until someone chooses, and any other run fails.
+        """
+        scope, replay = self._scope, self._scope.run.replay
+        if note := replay.notes.get(BEGUN, key := digest_of(["renamed", self._name, self._graph.get_name()])):
+            return bool(note.value["keeps"])
+        stored = replay.stored.get(first_call_name("graph.begin", 0, *self._home))
+        if stored and (decide := replay.divergence.decide) and not self._execution.cancellation.is_wanted:
+            problem = f"it runs the graph {self._graph.get_name()!r} in a turn that the graph {old_name!r} has begun"
+            call = Call(scope.caller(), stored.label, "", name=key)
+            with self._execution.suspension.calling(scope), outside_runs():
+                if decision := await decide(call, [stored], problem):
+                    replay.notes.add(BEGUN, key, {"keeps": decision.keeps})
+                    await replay.notes.write()
+                    return decision.keeps
+        raise Invalid(f"this turn began with a graph named {old_name!r}. Bring that name back and retry the run")
 
     async def _call(
         self, label: str, place: JSON, body: Callable[[], Awaitable[Any]], *, only_asks: bool = False
