@@ -248,6 +248,32 @@ class DurableScenario:
         simulate(scenario)
 
     @pytest.mark.slow
+    @pytest.mark.parametrize(("asks_in_tool", "expected"), [(False, "act on an answer"), (True, "cleanup inside")])
+    def test_a_deadline_warns_of_what_an_approved_turn_leaves_undone(self, asks_in_tool, expected):
+        turn = self.turn.function
+
+        @tallystick.workflow(strict=True)
+        async def overdue(agent):
+            await agent.first(turn=turn(agent, "buy"), late=agent.sleep(30))
+            await agent.sleep(10)
+
+        async def scenario(cluster, client):
+            async with client.worker(overdue):
+                await has_status(run := await client.agent("ann").start(overdue), "waiting")
+            await self._decide(client, run, approves=True)
+            if asks_in_tool:
+                world.question_id = "sure"
+            else:
+                await cluster.sleep(30)
+            async with client.worker(overdue):
+                await run.result()
+            (warning,) = (await run.info()).warnings
+            assert expected in warning
+            assert list(world.bank.values()) == [9, 9]
+
+        simulate(scenario)
+
+    @pytest.mark.slow
     def test_the_approval_of_a_cancelled_turn_is_withdrawn_before_its_cleanup(self):
         turn = self.turn.function
 

@@ -13,7 +13,7 @@ from tallystick.runs.identity import STEP_LABELS
 from tests.integrations.durable_scenario import pay as pay_now
 from tests.integrations.durable_scenario import shown_output, simulate, world
 from tests.integrations.subagent_limits import ONE, SubagentLimits
-from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.harness import has_status, killed_afterwards
 from tests.wait import WITHIN_S, until
 
 PROGRAM = {}
@@ -577,6 +577,20 @@ class LoopChecks(SubagentLimits):
         execute(lambda _: self.pay_once(pay, tool_calls={"attempts": 4}, price=price))
         assert next(attempts) == 4
         assert PROGRAM["usage"] == {"input_tokens": 20, "output_tokens": 6, "dollars": 32}
+
+    def test_a_cancel_gives_no_warning_for_an_interrupted_call_of_the_model(self):
+        async def scenario(cluster, client):
+            run = await client.agent("ann").start(replayed)
+            async with killed_afterwards(cluster, replayed):
+                await until(lambda: world.begun)
+                await cluster.sleep(2)
+            await run.cancel()
+            async with client.worker(replayed):
+                await has_status(run, "cancelled")
+            assert (world.finished, (await run.info()).warnings) == ({}, ())
+
+        PROGRAM["body"] = lambda _: self.say("hello")
+        simulate(scenario)
 
     def test_outside_a_run_the_agent_just_runs(self):
         assert simulate(lambda *_: self.say("hello")) == "done: hello"

@@ -1474,6 +1474,13 @@ class Agent:
         A loser leaves its last message for the next `receive`, unless it has called `receive` again, or has begun a
         write or a step with `effect_key` or `once_per` since it got the message.
 
+        If a worker continues the run after a sleep has ended, a rival of that sleep still gets the answers, messages
+        and results that came in time, but it begins no step or write. So it wins only if it needs none, which is never
+        the case for the turn of a framework's agent. The run gets a warning if a loser couldn't act on an answer, or
+        if it was suspended inside a tool, whose cleanup then doesn't run. To put a deadline on an answer alone, let
+        only `agent.ask` take part in the race, and act afterwards. A loser can also be cancelled at a step in a
+        `finally` block that it has entered by itself, so put a cleanup that must happen around the race.
+
         Example:
             name, value = await agent.first(reply=reply, reminder=reminder)
 

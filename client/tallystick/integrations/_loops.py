@@ -250,7 +250,14 @@ class Loop:
                 return await (call_blocking(_scope(), label, work, on_late, cut) if on_late else work())
 
         step = replace(
-            _STEP, label=label, name=label, retry=retry, is_tool=is_tool, is_effect=is_effect, only_asks=only_asks
+            _STEP,
+            label=label,
+            name=label,
+            retry=retry,
+            is_tool=is_tool,
+            is_effect=is_effect,
+            only_asks=only_asks,
+            may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
         )
         async with end.calling(label, call_digest(label, outer.inside, {"loop": self.id, "place": place})) as name:
             if label == f"model/{self.name}":

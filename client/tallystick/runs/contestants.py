@@ -15,6 +15,7 @@ from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from tallystick.runs.loose_ends import LooseEnds
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
@@ -61,6 +62,13 @@ def record_effect(scope: Scope) -> None:
     for each in _CONTESTANTS.get():
         if each.received and each.scope in scope.chain and not each.is_stopped:
             each.received.has_had_effect = True
+
+
+def record_new_call(scope: Scope) -> None:
+    """Record that the step around the calling code is back where an earlier execution has left it."""
+    for each in _CONTESTANTS.get():
+        for around in scope.chain:
+            each.loose_ends.interrupted.pop(around.inside, None)
 
 
 async def take_turn(own: Sequence[Contestant], key: str, ended: Callable[[], Awaitable[float]]) -> None:
@@ -131,6 +139,7 @@ class Contestant:
         self.has_lost: Final = has_lost
         self.calls: Final[dict[str, MadeCall]] = {}
         self.is_past_replay: Final = asyncio.Event()
+        self.loose_ends: Final = LooseEnds(scope.run.replay)
         self.is_stopped = False
         self.waiting_calls = 0
         self.received: Received | None = None
@@ -143,6 +152,7 @@ class Contestant:
         self.turns: Final[dict[str, float]] = {}
         self.turns_changed: Final[asyncio.Event] = rivals[0].turns_changed if rivals else asyncio.Event()
         self._has_met_rivals = not is_continued
+        self._may_work = earlier is not None
         self._news, self._released = asyncio.Event(), asyncio.Event()
         context = copy_context()
         context.run(_CONTESTANTS.set, (self, *_CONTESTANTS.get()))
@@ -179,6 +189,19 @@ class Contestant:
             await self._hold(key)
         if not has_outcome:  # as when a winner that has failed is tried again
             self.is_past_replay.set()
+
+    async def before_work(self) -> None:
+        """Hold back its first new step or write until the rivals have got the outcomes that are already there."""
+        if not (self._may_work or self.task.cancelling()):
+            await self.after_earlier_waits(math.inf)
+            if self.is_stopped:
+                await self.scope.order.wait(math.inf)  # The cancel may be on its way through other tasks.
+            self._may_work = True
+
+    @property
+    def is_late(self) -> bool:
+        """Whether a wait of a rival is known to be over, and has yet to return."""
+        return any(any(each.turns.values()) for each in self._rivals if each is not self)
 
     async def before_outcome(self, key: str, seq: float) -> None:
         """Keep the outcome of a call from a loser, which would drop it. It may be a message."""

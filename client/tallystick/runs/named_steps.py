@@ -69,7 +69,7 @@ async def _stored_name(call: Call, name: str) -> JSON:
             return name
         else:
             await divergence.check(call)
-        if replay.has_result(call) and (found := await replay.log.find(call.name)):
+        if replay.has_result(call.name) and (found := await replay.log.find(call.name)):
             return found.result
         await replay.log.store_begin(scope.inside)
         return await replay.keep(call, name)

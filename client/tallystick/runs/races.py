@@ -131,6 +131,8 @@ class _Race:
                 each.stop()
         elif self._winner is None and not self._contestants[name].is_stopped:
             self._winner = name
+            for each in self._losers():
+                each.loose_ends.warn()
             calls = {
                 name: {key: list(call) for key, call in each.calls.items()} for name, each in self._contestants.items()
             }

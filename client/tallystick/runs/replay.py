@@ -35,7 +35,7 @@ from tallystick._model.log import Operation
 from tallystick.errors import TallystickError
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs import pitfalls
-from tallystick.runs.contestants import Contestant, MadeCall, contestants_in, record_effect
+from tallystick.runs.contestants import Contestant, MadeCall, contestants_in, record_effect, record_new_call
 from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
@@ -158,6 +158,11 @@ class Call:
     def has_lost(self) -> bool:
         """Whether it is made in a loser of a race, which every execution cancels at the same place."""
         return any(each.is_stopped for each in self.contestants)
+
+    @property
+    def does_work(self) -> bool:
+        """Whether it is a step, a child or a write, as opposed to a wait or a read."""
+        return bool(self.step or self.effect or self.once_per is not None or self.label.startswith(CHILD))
 
     @property
     def needs_origin(self) -> bool:
@@ -337,13 +342,13 @@ class Replay:
                     control.call_is_identified(call)
                     await self._look_up(call)
                 await control.admit(call)
-            if self.has_races and (call.effect or call.name.startswith(ONCE)):
-                record_effect(scope)
             may_repeat = (call.effect or call.once_per is not None) and (self.stored.by_name or self.stored.lasting)
             if may_repeat and not (call.has_outcome or self.stored.get(call.name)):
                 await self._check_new_effect(call)
             elif call.given or self.divergence.kept:
                 await self.divergence.check_result_is_own(call)
+            if self.has_races:
+                await self._proceed_in_races(call)
             if scope.inside:
                 uses_key = (call.step is not None and call.step.step.takes_key) or self.reads_key(call.label)
                 scope.report(call.label, call.name, uses_key=uses_key, own_id=call.own_id)
@@ -367,6 +372,24 @@ class Replay:
             self._call_ends(call, error)
             raise
         self._call_ends(call, None)
+
+    async def _proceed_in_races(self, call: Call) -> None:
+        if not call.has_outcome:
+            record_new_call(call.caller.scope)
+            for each in call.contestants if self.stored.get(call.name) else ():
+                each.loose_ends.call_resumes(call)
+            for each in call.contestants if call.does_work and not call.has_lost else ():
+                await each.before_work()
+        for each in call.contestants:
+            each.loose_ends.call_proceeds(call, is_late=each.is_late)
+        if call.effect or call.name.startswith(ONCE):
+            record_effect(call.caller.scope)
+
+    def was_interrupted(self, call: Call) -> bool:
+        """Return whether an earlier execution has ended within a step that may have a cleanup."""
+        may_clean_up = call.step.step.may_clean_up if call.step else call.once_per is not None
+        stored = self.stored.get(call.name) if may_clean_up else None
+        return stored is not None and not (stored.step and stored.step.ended_seq)
 
     async def end(self, call: Call, error: BaseException | None) -> None:
         """Store the failure of a call that was really made, and wait until its caller may see how it has ended."""
@@ -409,6 +432,7 @@ class Replay:
         caller = call.caller
         for each in call.contestants:
             each.call_ends(call.key)
+            each.loose_ends.call_ends(call, error)
         if call.label == ASK and call.key and call.has_lost and isinstance(error, asyncio.CancelledError):
             caller.scope.open_questions[call.digest, caller.made_for] = call.count  # as after a timeout
             self.questions.record_lost(call.key)
@@ -617,9 +641,9 @@ class Replay:
         """Record that the result of a call is stored. The next attempt at an outer step looks for it."""
         self._completed[call.name] = 0
 
-    def has_result(self, call: Call) -> bool:
-        """Return whether the result of a call is known to be stored."""
-        return call.name in self._completed
+    def has_result(self, name: str) -> bool:
+        """Return whether the result of the call with this name is known to be stored."""
+        return name in self._completed
 
     def add_note(self, kind: str, call: Call, **value: JSON) -> Note:
         """Make a note about a call. It is stored before the next call is made."""

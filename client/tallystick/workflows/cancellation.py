@@ -22,6 +22,7 @@ from tallystick._model.digests import digest_of
 from tallystick.errors import TallystickError
 from tallystick.runs.failures import cancels_of_task
 from tallystick.runs.identity import CHILD
+from tallystick.runs.loose_ends import warn_of_skipped_cleanup
 from tallystick.runs.notes import CANCELLED, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
@@ -183,7 +184,7 @@ class Cancellation:
                 await self.hold(call)
             except (asyncio.CancelledError, Cancelled):
                 if may_have_cleanup and self.is_delivered:
-                    self._warn_of_skipped_cleanup(call)
+                    warn_of_skipped_cleanup(call, f"run {self._stored.id}")
                 if not (call.has_outcome and self._has_continued(call)):
                     raise
         if not call.has_outcome:
@@ -197,24 +198,11 @@ class Cancellation:
 
     def _was_interrupted(self, call: Call) -> bool:
         """Return whether an earlier execution may have ended within the code of a step or a plain child."""
-        replay = self._scope.run.replay
         if call.has_outcome or call.attempts or self._note(_ENDED, call.key) or self._note(_LEFT, call.key):
-            return False
-        if call.step and call.step.step.only_asks:
             return False
         if call.label.startswith(CHILD):
             return self._is_replaying  # 0.3.0 didn't store that a child begins.
-        stored = replay.stored.get(call.name) if call.step or call.once_per is not None else None
-        return stored is not None and not (stored.step and stored.step.ended_seq)
-
-    def _warn_of_skipped_cleanup(self, call: Call) -> None:
-        """Making the call again would repeat the effects of its own code after the cancel."""
-        warning = (
-            f"run {self._stored.id} was cancelled while no worker was executing its call of {call.label}, so cleanup "
-            "inside that call may not have run. Check what it has left, and move its cleanup into the workflow"
-        )
-        logger.warning("%s", warning)
-        self._scope.run.replay.notes.add_warning(call.key, warning)
+        return self._scope.run.replay.was_interrupted(call)
 
     def rests(self, call: Call) -> None:
         """Record that a call has no effect until it is admitted again."""

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from tallystick._model.digests import digest_of
 from tallystick.errors import NotFound
 from tallystick.runs.contestants import contestants_in
+from tallystick.runs.loose_ends import warn_of_unused_answer
 from tallystick.runs.notes import ASKED, BEGUN, WINNER, Note
 from tallystick.runs.questions import Questions
 from tallystick.runs.replay import Call
@@ -34,7 +35,7 @@ class CutWaits:
 
     def __init__(self, run: Run, people: Questions, suspension: Suspension, cancellation: Cancellation) -> None:
         self._agent, self._notes, self._people = run.agent[1], run.replay.notes, people
-        self._suspension, self._cancellation = suspension, cancellation
+        self._replay, self._suspension, self._cancellation = run.replay, suspension, cancellation
         self._followed: WeakKeyDictionary[Scope, bool] = WeakKeyDictionary()
         """For each attempt, whether it began after the run's cancel."""
         self._left: WeakSet[Scope] = WeakSet()
@@ -82,7 +83,15 @@ class CutWaits:
                 races = [each.race for scope in chain[:-1] for each in contestants_in(scope)]
                 races = [each for each in races if not self._notes.get(WINNER, each)]
                 steps, is_cleanup = [each.id for each in chain], self._cancellation.is_delivered
-                self._note(question_id, asked=asked_key, steps=steps, races=races, is_cleanup=is_cleanup, is_cut=False)
+                self._note(
+                    question_id,
+                    asked=asked_key,
+                    asked_by=call.name,
+                    steps=steps,
+                    races=races,
+                    is_cleanup=is_cleanup,
+                    is_cut=False,
+                )
                 await self._notes.write()
             yield
         finally:
@@ -120,12 +129,18 @@ class CutWaits:
             return False
         if note.value["is_cut"] or (self._cancellation.is_delivered and not note.value["is_cleanup"]):
             return True
+        return self._has_lost(note)
+
+    def _has_lost(self, note: Note) -> bool:
         return any(self._notes.get(WINNER, each) for each in note.value["races"])
 
     async def _withdraw(self, question_id: str) -> None:
         try:
             with suppress(NotFound):
                 await self._people.wait(self._agent, question_id, 0)
+                note = self._questions[question_id]
+                if self._has_lost(note) and (name := note.value.get("asked_by")) and not self._replay.has_result(name):
+                    warn_of_unused_answer(self._notes, name)
         except TimeoutError:
             self._notes.withdraw(filter(None, [self._notes.get(ASKED, self._questions[question_id].value["asked"])]))
             await self._notes.write()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from datetime import UTC, datetime
 
 import pytest
 
@@ -495,3 +496,43 @@ async def test_a_late_worker_collects_just_the_messages_that_came_before_the_tim
         await asyncio.sleep(pause_s)
     async with client.worker(racing):
         assert await result_of(run) == [[0, 1, 2], 3]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("then", "is_late", "winner", "charges", "warnings"),
+    [
+        ("pay", True, "late", [], 1),
+        ("sleep", True, "late", [], 1),
+        ("ask", True, "late", [], 0),
+        ("pay", False, "job", ["pay"], 0),
+    ],
+)
+@simulated()
+async def test_a_late_worker_begins_no_step_for_an_answer(cluster, client, then, is_late, winner, charges, warnings):
+    async def job(agent):
+        await agent.ask("Fine?")
+        if then != "pay":
+            await (agent.sleep(1) if then == "sleep" else agent.ask("And this?"))
+        await charge("pay", 0.5)
+
+    async with client.worker(racing):
+        run = await started(client, lambda agent: agent.first(job=job(agent), late=agent.sleep(8)))
+        await has_status(run, "waiting")
+    (question,) = [each async for each in client.questions()]
+    await client.answer(question.id, value=True)
+    await asyncio.sleep(8 * is_late)
+    async with client.worker(racing):
+        assert await result_of(run) == [winner, None]
+    assert charged() == [*charges, "last"]
+    assert ["act on an answer" in each for each in (await run.info()).warnings] == [True] * warnings
+
+
+@pytest.mark.slow
+@simulated()
+async def test_no_step_begins_in_a_race_whose_deadline_has_passed(cluster, client):
+    async def program(agent):
+        return await agent.first(job=charge("pay", 1), late=agent.sleep(datetime(2001, 1, 1, tzinfo=UTC)))
+
+    assert await replayed(client, program) == ["late", None]
+    assert charged() == ["last"]
