@@ -434,7 +434,8 @@ def open_loop(
     _open_loops.add((scope, digest))
     FRAMEWORK_LOOPS.set((*around, loop))
     try:
-        yield loop
+        with execution.suspension.in_loop(loop) if (execution := execution_of(scope)) else nullcontext():
+            yield loop
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)
         for warning in loop.unsaved.warnings() if isinstance(error, Exception) else ():

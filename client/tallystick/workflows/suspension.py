@@ -15,6 +15,7 @@ from typing import Any, Final, cast
 
 from tallystick.errors import Reason, StaleOwner, TallystickError, Unavailable, Undecided
 from tallystick.leases.lease import ClaimedLease
+from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
@@ -116,6 +117,8 @@ class Suspension:
         self._behind_blocks = 0
         self._inner_waits: set[Wait] = set()
         self._in_steps: dict[Scope, asyncio.Task[Any]] = {}
+        self._open_loops: dict[object, int] = {}
+        """The loops of frameworks, each with the number of its calls that have not returned."""
         self._on_hold: set[Scope] = set()
         """The scopes around the calls at which the run is held."""
         self._steps_changed: asyncio.Event | None = None
@@ -260,8 +263,20 @@ class Suspension:
             self._queued -= 1
             self._changed()
 
+    @contextmanager
+    def in_loop(self, loop: object) -> Iterator[None]:
+        """Within the block a framework's loop is open. It is at work whenever it is in none of its calls."""
+        self._open_loops[loop] = 0
+        try:
+            yield
+        finally:
+            del self._open_loops[loop]
+
     def count_call(self, scope: Scope, change: int) -> None:
         """Record that a call begins (1) or ends (-1). The run is not suspended during a call that doesn't wait."""
+        for loop in FRAMEWORK_LOOPS.get():
+            if loop in self._open_loops:
+                self._open_loops[loop] += change
         if not scope.inside:
             self._code.count_call(change)
             self.calls += change
@@ -377,8 +392,11 @@ class Suspension:
         if not self.needs_worker or (self.is_pressed and self.can_park):
             self._on_change()
 
+    def _is_at_work(self) -> bool:
+        return 0 in self._open_loops.values() or self._code.may_continue()
+
     def _end_replay(self) -> None:
-        if (after_replay := self.after_replay) and not (self.is_handed_back or self._code.may_continue()):
+        if (after_replay := self.after_replay) and not (self.is_handed_back or self._is_at_work()):
             self.after_replay = None
             after_replay()
         else:
@@ -391,7 +409,7 @@ class Suspension:
 
     def _begin_suspending(self) -> None:
         self._mark_decided()
-        is_at_work = self._code.may_continue()
+        is_at_work = self._is_at_work()
         if is_at_work and not self.is_handed_back:
             self._stay_awake()
             return
