@@ -47,6 +47,7 @@ _DISPLACED: Final = (
     " more often than before, and an earlier call has got a result that was stored for other arguments. If a call was "
     "inserted, it hasn't been made, and this one is the stored call"
 )
+_OTHER_KEY: Final = " for an agent or graph that is run with another key than before"
 _USE_STRICT: Final = (
     "Use a workflow with strict=True to stop it before such a call, or say with identified_by which arguments identify "
     "a step"
@@ -214,6 +215,11 @@ class Divergence:
         problem = f"it calls {call.label}{_difference(call, passed[0])}, so that effect may happen twice"
         if self.first_new not in ("", call.label):
             problem += f". Its first new call was {self.first_new}"
+        if _OTHER_KEY in problem:
+            problem += (
+                ". If the code still uses the earlier key too, as after a change of order, this is a different call, "
+                "which should be made"
+            )
         if self.lost_tasks:
             problem += ". The run has lost a task. If the stored call was for that task, this one should be made"
         if set(passed) == await self._stored.inside_asked_steps(passed, call.caller.scope):
@@ -304,7 +310,7 @@ def _difference(call: Call, stored: StoredCall) -> str:
     if call.identified_by and stored.origin.effect != call.effect:
         return " for an agent of another name than before"
     if call.identified_by and call.effect != STEP and stored.origin.identity != call.identity:
-        return " for an agent or graph that is run with another key than before"
+        return _OTHER_KEY
     if call.identified_by or call_parts(stored.name)[1] == call.digest:
         return " at another place than it did before"
     return " with other arguments than it did before"

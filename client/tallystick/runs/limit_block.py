@@ -29,6 +29,11 @@ BLOCK: Final = "/block"
 """Ends the name of a block's permit, which must outlast the step that stores its entry."""
 
 
+def entry_digest(permit: Permit, inside: str) -> str:
+    """Return what identifies the call that enters a block. `inside` names the step around it."""
+    return call_digest(LIMIT, inside, [permit.limit.name, permit.key])
+
+
 class LimitBlock:
     """Holds a permit within `async with`, or within `with` on a thread."""
 
@@ -82,7 +87,7 @@ class LimitBlock:
         inside, replay = self._scope.inside, self._run.replay
         permit = self._permit = Permit(permits, *self._wanted, outlasts_lease=not inside)
         permit.task = None if inside else asyncio.current_task()
-        call = Call(caller, LIMIT, call_digest(LIMIT, inside, [permit.limit.name, permit.key]))
+        call = Call(caller, LIMIT, entry_digest(permit, inside))
         call.is_exclusive = permit.limit.concurrency is not None
 
         async def find() -> None:

@@ -18,7 +18,9 @@ from tallystick._rpc.older_nodes import needs_upgrade, upgrade_needed
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP
+from tallystick.runs.limit_block import AROUND, entry_digest
 from tallystick.runs.log import AgentLog, StoredStep
+from tallystick.runs.permits import Permit
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
 from tallystick.runs.step_function import EFFECTS
@@ -144,6 +146,13 @@ class _DryControl(WorkflowControl):
         self.errors: Final = errors
         self.stopped: Final[list[Call]] = []
         self.enters_blocks: Final[asyncio.Future[None]] = asyncio.get_running_loop().create_future()
+        self._taken: set[Permit] = set()
+        """The permits of the stored blocks in which the code makes a new call."""
+
+    def _is_shut_out(self, call: Call) -> bool:
+        """Return whether new calls have all permits for a block, so that they are made before its stored ones."""
+        holders = [each for each in self._taken if not each.is_over and entry_digest(each, "") == call.digest]
+        return any(len(holders) >= each.limit.concurrency for each in holders if each.limit.concurrency)
 
     async def admit(self, call: Call) -> None:
         if not self._cancellation.is_wanted or self._cancellation.may_first_reach(call):
@@ -151,9 +160,13 @@ class _DryControl(WorkflowControl):
         await super().admit(call)
         if not call.has_outcome:
             self.stopped.append(call)
+            if not (self.enters_blocks.done() or call.caller.scope.run.replay.stored.get(call.name)):
+                self._taken.update(AROUND.get())
             ends = [self._suspension.over, *([self.enters_blocks] if call.label == LIMIT else [])]
             try:
                 await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+                if self._is_shut_out(call):
+                    await asyncio.wait([self._suspension.over])
             finally:
                 if not self._suspension.over.done():  # It has lost a race, or enters its block.
                     self.stopped.remove(call)

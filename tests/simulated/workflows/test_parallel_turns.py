@@ -1,0 +1,104 @@
+"""One task of a run is in a turn of a framework's agent, while another one waits."""
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
+from tallystick.runs.current import CURRENT
+from tallystick.workflows.execution import execution_of
+from tests.simulated.workflows.harness import has_status, simulated
+from tests.simulated.workflows.test_deploys import is_held
+
+pytestmark = pytest.mark.slow
+
+ONE = tallystick.Limit("one-turn", concurrency=1)
+tickets = []
+
+
+async def work():
+    return "done"
+
+
+async def slow_turn():
+    """Between its calls, the loop waits in a way that looks like a wait for the run's own tasks."""
+    with open_loop("bot") as loop:
+        await loop.call("model/bot", 1, work, ONE_ATTEMPT)
+        asyncio.get_running_loop().call_later(10, (ready := asyncio.Future()).set_result, None)
+        await next(iter(asyncio.as_completed([ready])))
+        return await loop.call("model/bot", 2, work, ONE_ATTEMPT)
+
+
+@pytest.mark.parametrize("in_tool", [False, True])
+@pytest.mark.parametrize("wait", ["permit", "sleep", "ask", "receive"])
+@simulated()
+async def test_a_run_is_not_suspended_between_the_calls_of_a_loop(cluster, client, wait, in_tool):
+    @tallystick.workflow(name="beside-a-wait")
+    async def job(agent, wait, in_tool):
+        async def limited(function):
+            async with agent.limit(ONE):
+                return await function()
+
+        async def both():
+            if wait == "permit":
+                return (await asyncio.gather(limited(slow_turn), limited(work)))[0]
+            waits = {"sleep": lambda: agent.sleep(3600), "ask": lambda: agent.ask("Stop?"), "receive": agent.receive}
+            waiting = asyncio.ensure_future(waits[wait]())
+            try:
+                return await slow_turn()
+            finally:
+                waiting.cancel()
+
+        if not in_tool:
+            return await both()
+        with open_loop("boss") as loop:
+            return await loop.call("tool/delegate", 1, both, ONE_ATTEMPT, is_tool=True)
+
+    async with client.worker(job):
+        assert await (await client.agent("ann").start(job, wait, in_tool)).result(timeout_s=60) == "done"
+
+
+@simulated()
+async def test_code_is_at_work_while_the_end_of_a_task_is_on_its_way_to_a_gather(cluster, client):
+    @tallystick.workflow(name="ending-task")
+    async def job(agent):
+        code, seen = execution_of(CURRENT.get())._code, []
+        task = asyncio.create_task(work())
+        task.add_done_callback(lambda _: seen.append(code.may_continue()))
+        await asyncio.gather(task)
+        return seen
+
+    async with client.worker(job):
+        assert await (await client.agent("ann").start(job)).result(timeout_s=60) == [True]
+
+
+@pytest.mark.parametrize(("concurrency", "is_safe"), [(1, False), (2, True)])
+@simulated()
+async def test_a_check_reports_a_turn_that_a_deploy_puts_behind_a_full_limit(cluster, client, concurrency, is_safe):
+    tickets[:] = [1]
+
+    @tallystick.workflow(name="reordered-turns", strict=True)
+    async def job(agent, concurrency):
+        async def turn(ticket):
+            async with agent.limit(tallystick.Limit(f"turns-{concurrency}", concurrency=concurrency)):
+                with open_loop("bot", ticket) as loop:
+                    await loop.call("model/bot", 1, work, ONE_ATTEMPT)
+                    await loop.call("tool/pay", [1, 0], work, ONE_ATTEMPT, is_tool=True)
+                    await agent.receive()
+
+        await asyncio.gather(*map(turn, tickets))
+
+    async with client.worker(job):
+        await has_status(run := await client.agent("ann").start(job, concurrency), "waiting")
+        tickets.append(2)
+        assert (await client.check_runs(job))[0].is_safe
+        tickets.reverse()
+        assert (await client.check_runs(job))[0].is_safe == is_safe
+        for ticket in tickets:
+            await client.agent("ann").send(ticket)
+        if not is_safe:
+            await is_held(run)
+            assert "this is a different call, which should be made" in (await run.info()).detail
+            await run.resolve("repeat")
+        await run.result(timeout_s=60)
