@@ -129,7 +129,7 @@ class Survey:
         return _waiter(task) is not None and (context := _context_of(task)) is not None and self.awaits_call(context)
 
     def _is_about_to_wake(self, task: _Task) -> bool:
-        """Return whether all that a task awaits has ended, which asyncio tells it only a moment later."""
+        """Return whether all that a task awaits has ended. asyncio wakes the task only a moment later."""
         return {each.done() for each in self._awaited(task) or ()} == {True}
 
     def _is_started_by_code(self, task: _Task) -> bool:
