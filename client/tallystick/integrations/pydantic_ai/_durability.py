@@ -189,7 +189,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                     result = await super().wrap_run(ctx, handler=handler)
             except asyncio.CancelledError:
                 if (turn := OPEN_TURN.get()) and any(each.run_id == ctx.run_id for each in turn.new_messages()):
-                    await _complete(turn, running)
+                    turn.complete = partial(_complete, turn, running)
                 raise
             except UnexpectedModelBehavior as error:
                 await loop.withdraw_text(only_last=True)
@@ -397,7 +397,10 @@ def _keep_if_final(ctx: RunContext[Any], reply: ModelResponse | None) -> None:
 
 
 async def _complete(turn: OpenTurn, running: _AgentRun) -> None:
-    """Complete a cancelled turn before it is saved. That write would wait for the same threads."""
+    """Complete a cancelled turn before it is saved. That write would wait for the same threads.
+
+    `wrap_run` can't do this, since without a stream the tools get the cancel only after that hook has ended.
+    """
     turn.loop = running.loop
     turn.missing_results = {id_: running.loop.missing_result(place) for id_, place in running.tool_places.items()}
     if not ((scope := running.loop.scope) and _loops.is_cancelled(scope)):

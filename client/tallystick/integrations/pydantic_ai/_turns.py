@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -24,12 +24,14 @@ class OpenTurn:
     """What a block of `store.turn` would save after a cancel.
 
     Attributes:
+        complete: sets the attributes below and adds late results, once the agent has stopped.
         loop: that of the agent, if the cancel has reached it.
         reply: the model's complete answer, which the agent may not have got before that cancel.
         missing_results: by the ids of tool calls, the text that the model gets if they have no result.
     """
 
     new_messages: Callable[[], list[ModelMessage]]
+    complete: Callable[[], Awaitable[None]] | None = None
     loop: Loop | None = None
     reply: ModelResponse | None = None
     missing_results: Mapping[str, str] = field(default_factory=dict)
@@ -61,6 +63,8 @@ async def open_turn(store: ConversationStore, conversation_id: str, scope: str |
         try:
             yield await store.load(conversation_id, scope=scope) or Conversation(conversation_id=conversation_id)
         except asyncio.CancelledError:
+            if opened.complete:
+                await opened.complete()
             caller, messages = CURRENT.get(), opened.with_reply()
             has_calls = any(each.kind == "response" and each.tool_calls for each in messages)
             has_answer = any(each.kind == "response" and each.state == "complete" for each in messages[-1:])
