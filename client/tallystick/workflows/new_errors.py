@@ -8,10 +8,12 @@ the run has also noted its suspension.
 from __future__ import annotations
 
 import re
+import sys
 import traceback
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick.errors import Invalid
 from tallystick.runs.identity import LIMIT
 from tallystick.runs.notes import CANCELLED
 from tallystick.runs.replay import Call
@@ -28,7 +30,7 @@ class NewErrors:
 
     def __init__(self, scope: Scope, progress: Progress) -> None:
         self._scope, self._progress = scope, progress
-        self._found = ""
+        self._found: Exception | None = None
         self._has_new_call = False
 
     def at(self, call: Call) -> str:
@@ -37,24 +39,26 @@ class NewErrors:
             return ""
         self._has_new_call |= not (call.label in WAITS or call.is_limited)  # Those may have waited before.
         found = _own_error(self._scope, call.caller.handling)
-        self._found = self._found or found
-        return found
+        if self._found is None:
+            self._found = found
+        return "" if found is None else described(found)
 
-    def behind(self, stop: BaseException | None) -> str:
+    def behind(self, stop: BaseException | None, *, explains: bool = False) -> str:
         """Describe the error, given the cancel or suspension that has ended the code; or return "".
 
         A call in another task, as under `gather`, doesn't see the error. It then shows as the context of the stop.
         """
-        if self._found or stop is None or not self._has_new_call:
-            return self._found
-        stops = [each for each in self._scope.failures.chain(stop) if not isinstance(each, Exception)]
-        return _own_error(self._scope, stops[-1].__context__) if stops else ""
+        error = self._found
+        if error is None and stop is not None and self._has_new_call:
+            stops = [each for each in self._scope.failures.chain(stop) if not isinstance(each, Exception)]
+            error = _own_error(self._scope, stops[-1].__context__) if stops else None
+        return "" if error is None else described(error, explains=explains)
 
 
 def note_if_in_handler(call: Call) -> None:
     """Remember a call that is made because of an error of the code itself."""
     scope = call.caller.scope
-    if _own_error(scope, call.caller.handling) and _is_new(call):
+    if _own_error(scope, call.caller.handling) is not None and _is_new(call):
         scope.run.replay.notes.add(CANCELLED, _key(call), {})
 
 
@@ -64,13 +68,18 @@ def own_frames(error: BaseException) -> list[traceback.FrameSummary]:
     return [frame for frame in frames if not _NOT_THE_WORKFLOWS.search(frame.filename.replace("\\", "/"))]
 
 
-def described(error: BaseException) -> str:
-    """Return the class and the place of an error. Its text may have secrets."""
-    return type(error).__name__ + "".join(f" at {each.filename}:{each.lineno}" for each in own_frames(error)[-1:])
+def described(error: BaseException, *, explains: bool = False) -> str:
+    """Return an error's class and place. `explains` adds the text of an `Invalid`; other texts may have secrets."""
+    place = "".join(f" at {each.filename}:{each.lineno}" for each in own_frames(error)[-1:])
+    why = f" ({error.message})" if explains and isinstance(error, Invalid) else ""
+    return type(error).__name__ + place + why
 
 
-def _own_error(scope: Scope, error: BaseException | None) -> str:
-    return described(error) if isinstance(error, Exception) and not scope.failures.is_of_calls(error) else ""
+def _own_error(scope: Scope, error: BaseException | None) -> Exception | None:
+    # AnyIO's streams and locks do their ordinary waiting in an `except WouldBlock` block.
+    if error is not None and type(error) is getattr(sys.modules.get("anyio"), "WouldBlock", None):
+        error = error.__context__
+    return error if isinstance(error, Exception) and not scope.failures.is_of_calls(error) else None
 
 
 def _is_new(call: Call) -> bool:
