@@ -248,6 +248,7 @@ def reader(what: str, as_type: object) -> Callable[..., Any]:
                 f"{what} does not fit the type in `as_type`{types.unfit_fields(what, error)}. Catch this error to "
                 "continue without it, or pass a type that it fits",
                 reason=Reason.SCHEMA_VIOLATION,
+                advice="",
             ) from None
         return types.stable(what, value, stored, fill)
 

@@ -173,6 +173,7 @@ def _unfit(question: Question, why: str) -> Invalid:
         f"the answer does not fit question {question.id!r}: {why}",
         reason=Reason.SCHEMA_VIOLATION,
         metadata={"question": question.id},
+        advice="" if question.response_schema is None else "Give an answer that fits the question's `response_schema`.",
     )
 
 

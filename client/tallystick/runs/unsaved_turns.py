@@ -54,7 +54,7 @@ def turn_warnings(values: Iterable[Mapping[str, Any]]) -> list[str]:
         if "turn" in each:
             turns.setdefault((each["turn"], each["who"]), set()).add(each["tool"])
     return [
-        f"{who} stopped after it had asked for {', '.join(sorted(tools))}. That turn wasn't saved to a conversation, "
-        "so a model may ask again later. Retry the run if it has failed, or give the effect a step with once_per"
+        f"{who} stopped after it had asked for {', '.join(sorted(tools))}. Later turns won't know of that, "
+        "so a model may ask again. Give the effect a step with once_per, or retry the run if it has failed"
         for (_, who), tools in turns.items()
     ]
