@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
 from typing import Any, Final
 
@@ -62,6 +62,28 @@ async def call_blocking(
             task.cancel()
             task.add_done_callback(lambda _: task.cancelled() or task.exception())
         raise
+
+
+class ToolThreads(ThreadPoolExecutor):
+    """The executor for one call of a tool that isn't known to block, so that its late result can't be stored."""
+
+    _last: Future[Any] | None = None
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        self._last = super().submit(fn, *args, **kwargs)
+        return self._last
+
+    def warn_at_end(self, scope: Scope, label: str) -> None:
+        """If a thread is still at work, give the run a warning when it returns."""
+
+        async def warn(job: Future[Any]) -> None:
+            await asyncio.wrap_future(job)
+            await warn_of_late_end(scope, label)
+
+        if self._last and self._last.running():
+            with outside_runs():
+                as_job(scope, warn(self._last))
+            keep_worker(scope)
 
 
 def keep_worker(scope: Scope) -> None:

@@ -121,6 +121,15 @@ class TestDynamicToolset:
     async def test_a_blocking_tool_asks(self, endpoints, namespace, ending):
         await check_blocking_tool(endpoints, namespace, lambda _, pay: self.pay_once(pay), ending)
 
+    async def test_a_blocking_tool_that_outlasts_its_turn_leaves_a_warning(self, endpoints, namespace):
+        async def paying(agent, pay):
+            tools, durability = DynamicToolset(lambda _: FunctionToolset([pay]), id="tools"), TallystickDurability()
+            dynamic = Agent(FunctionModel(respond), name="bot", toolsets=[tools], capabilities=[durability])
+            async with TallystickConversationStore(agent.client).turn(agent.name) as conversation:
+                await dynamic.run("fail", conversation=conversation)
+
+        await check_result_after_deadline(endpoints, namespace, paying, then_waits=False)
+
 
 def test_a_model_that_cannot_stream_and_repeats_its_ids():
     agent = Agent(FunctionModel(respond), name="bot", tools=[scenario.pay], capabilities=[TallystickDurability()])

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -41,7 +40,8 @@ from pydantic_ai.usage import RunUsage
 from tallystick._model.json import JSON
 from tallystick._util.shield import shield
 from tallystick.integrations import _loops
-from tallystick.integrations._late_results import as_job
+from tallystick.integrations._late_results import ToolThreads, as_job
+from tallystick.integrations._loop_ends import is_cut_for_good
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._streams import counted_if_cut, metered
@@ -363,12 +363,22 @@ class _Step:
         return result
 
 
-def _threads(params: object) -> AbstractContextManager[object]:
+@contextmanager
+def _threads(params: object) -> Iterator[None]:
     """A dynamic toolset doesn't say which tools block. They get an executor, since a run's cleanup waits for those."""
-    if not isinstance(params, durable.DynamicToolsetCallToolParams):
-        return nullcontext()
-    has_own = any(isinstance(each, UseThreadExecutor) for each in params.ctx.capabilities.values())
-    return nullcontext() if has_own else Agent.using_thread_executor(ThreadPoolExecutor())
+    if not isinstance(params, durable.DynamicToolsetCallToolParams) or any(
+        isinstance(each, UseThreadExecutor) for each in params.ctx.capabilities.values()
+    ):
+        yield
+        return
+    scope, threads = CURRENT.get(), ToolThreads()
+    try:
+        with Agent.using_thread_executor(threads):
+            yield
+    except asyncio.CancelledError:
+        if scope and is_cut_for_good(scope):
+            threads.warn_at_end(scope, params.name)
+        raise
 
 
 def _is_blocking(params: object) -> bool:
