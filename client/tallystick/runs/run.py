@@ -160,6 +160,7 @@ class Run:
         describe = self._once.describe if step.once_per else self._describe
         with self._alone(caller.scope, step.label) if step.identified_by == () else nullcontext():
             call = describe(caller, step_call)
+            call.is_limited = step.retry.limit is not None
             with self._comparing_closures(call, step.function):
                 return await replay.call(call, make)
 

@@ -54,7 +54,6 @@ class StepLimit:
         with call.caller.scope.entered():  # The functions may use `current_run`.
             key, units = self.key_and_units(arguments)
         permits = permits_of(call.caller.scope.run)
-        call.is_limited = True
         permit = Permit(permits, self.limit, key, units, call.name, is_shared=self.is_shared) if permits else None
         async with permit.owner.attempt(permit, call) if permit else nullcontext(), attempt:
             yield
