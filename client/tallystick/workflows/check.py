@@ -245,8 +245,7 @@ class _DryExecution(Execution):
                 error = None if code.cancelled() else code.exception()
                 if not (isinstance(error, Exception) and (self._was_waiting or await self._unasked())):
                     return ""
-                why = f" ({error.message})" if isinstance(error, Invalid) else ""  # Other texts may have secrets.
-                return f"its replay fails with {described(error)}{why}"
+                return f"its replay fails with {described(error, explains=True)}"
             if asked != len(self._scope.asked):
                 asked, since_s, quiet_looks = len(self._scope.asked), now_s(), 0
             elif now_s() - since_s >= self._limit_s:
@@ -266,7 +265,7 @@ class _DryExecution(Execution):
             stop = code.exception() if code.done() else None
         except asyncio.CancelledError as cancel:
             stop = cancel
-        if (error := self._dry.errors.behind(stop)) and (
+        if (error := self._dry.errors.behind(stop, explains=True)) and (
             self._was_waiting or self._stored.cancel or await self._unasked()
         ):
             return f"its replay raises {error}"

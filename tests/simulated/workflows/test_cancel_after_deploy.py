@@ -341,3 +341,49 @@ async def test_a_budget_that_runs_out_in_a_changed_replay_keeps_the_cleanup(clus
             await is_held(run)
             await run.resolve("keep")
         await has_cleaned_up(run)
+
+
+@pytest.mark.parametrize("kind", [tallystick.Invalid, ValueError])
+@simulated()
+async def test_the_check_shows_only_the_text_of_a_refusal_behind_a_cleanup(cluster, client, kind):
+    async def body(agent):
+        try:
+            if code.prompt == "new":
+                raise kind("bring back the tool")
+            await agent.receive()
+        finally:
+            await note("released old")
+
+    await waiting(client, body)
+    code.prompt = "new"
+    problem = (await checked(client)).problem
+    assert kind.__name__ in problem
+    assert ("bring back the tool" in problem) == (kind is tallystick.Invalid)
+
+
+@simulated()
+async def test_a_fallback_that_has_waited_for_its_permit_is_not_a_new_call(cluster, client):
+    @tallystick.step(limit=ONE)
+    async def fallback():
+        pass
+
+    @tallystick.workflow
+    async def holding(agent):
+        async with agent.limit(ONE):
+            await agent.receive()
+
+    async def body(_agent):
+        try:
+            int(await pay(7, "old"))
+        except ValueError:
+            await asyncio.gather(fallback())
+
+    code.body = body
+    async with client.worker(deployed, holding):
+        await has_status(await client.agent("b").start(holding), "waiting")
+        run = await client.agent("a").start(deployed)
+        await cluster.sleep(5)
+    await run.cancel()
+    async with client.worker(deployed, strict=True):
+        await has_status(run, "cancelled")
+    assert not (await run.info()).warnings
