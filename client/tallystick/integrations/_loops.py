@@ -317,8 +317,17 @@ class Loop:
         if self._replies and FRAMEWORK_LOOPS.get()[:1] == (self,):
             await self.call(f"withdraw/{self.name}", len(self._replies), withdraw, ONE_ATTEMPT)
 
-    async def approve(self, place: JSON, tool: str, arguments: JSON) -> bool:
-        """Ask a person whether a tool may be called. The step around the question ties its answer to this place."""
+    def awaits_approval(self, place: JSON, tool: str) -> bool:
+        """Return whether an earlier execution has asked for this approval, and none has got the answer."""
+        asked = self._stored(f"approval/{tool}", place)
+        return bool(asked and asked.step and not asked.step.is_completed)
+
+    async def approve(self, place: JSON, tool: str, arguments: JSON, *, is_blocked: bool = False) -> bool:
+        """Ask a person whether a tool may be called. The step around the question ties its answer to this place.
+
+        Args:
+            is_blocked: no earlier execution can have made the call, even if it had this approval.
+        """
 
         async def ask() -> object:
             return await cast("Any", _scope().run.given_agent).ask({"tool": tool, "arguments": arguments})
@@ -331,7 +340,8 @@ class Loop:
         if not made and self.tool_calls.was_refused(f"approval/{tool}", place):
             return False
         asked = self._stored(f"approval/{tool}", place)
-        self._note_start(f"tool/{tool}", place, may_have_run=bool(asked and asked.step and asked.step.is_completed))
+        was_answered = bool(asked and asked.step and asked.step.is_completed)
+        self._note_start(f"tool/{tool}", place, may_have_run=was_answered and not is_blocked)
         return await self.call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True) is True
 
 

@@ -245,7 +245,10 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             return None
         loop, calls = _loop_of(self.name, ctx), {call.tool_call_id: call for call in requests.approvals}
         loop.tool_calls.check_reached(besides=[_place(ctx, key) for key in calls])
-        asked = [loop.approve(_place(ctx, key), call.tool_name, call.args_as_dict()) for key, call in calls.items()]
+        # Pydantic AI makes none of these calls until all have their answers.
+        is_blocked = any(loop.awaits_approval(_place(ctx, key), call.tool_name) for key, call in calls.items())
+        approve = partial(loop.approve, is_blocked=is_blocked)
+        asked = [approve(_place(ctx, key), call.tool_name, call.args_as_dict()) for key, call in calls.items()]
         if running := _RUNNING.get():
             running.tool_places |= {key: _place(ctx, key) for key in calls}
         return DeferredToolResults(approvals=dict(zip(calls, await asyncio.gather(*asked), strict=True)))
