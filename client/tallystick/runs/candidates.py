@@ -143,6 +143,8 @@ class Candidates:
         origin, loops = stored.origin.outermost, self._origins.loops
         if not (origin.site and origin.made_for) or (stored.origin.outer and origin is stored.origin):
             return False
+        if origin.is_within_other(caller.within):  # It belongs to another item of an outer loop.
+            return False
         is_edited = bool(caller.site) and not (origin.is_in_same_code(caller.site) or origin.is_elsewhere(caller.site))
         if origin.made_for not in loops:
             return not caller.asked or (is_edited and caller.is_done)

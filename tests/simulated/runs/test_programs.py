@@ -92,6 +92,11 @@ def test_a_question_that_done_skips_in_a_step_raises_no_alarm(skipped):
 
 
 @pytest.mark.slow
+def test_an_effect_of_a_skipped_outer_item_raises_no_alarm_after_an_edit():
+    passes(37329702, ["refactored"])
+
+
+@pytest.mark.slow
 def test_a_child_keeps_its_place_in_a_race():
     for seed in range(30):
         passes(seed, ["late", "sometimes"], block(("race", [("child", ["plain"])], ["ask"], ["keyed"])))
