@@ -214,8 +214,7 @@ class WorkerSubprocess(asyncio.Protocol):
             self._words = (self._words + words)[-STDERR_END_BYTES:]
 
     async def _close(self) -> None:
-        if self._reading_words is not None:
-            await self._reading_words
+        await (self._reading_words or self._read_words())  # After a cancelled start too, so that the pipe is closed.
         if self._transport is not None:
             await self.ended
             self._transport.close()
