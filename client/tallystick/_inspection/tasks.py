@@ -58,8 +58,7 @@ class Survey:
 
     def is_any_at_work(self) -> bool:
         """Return whether a task or thread is between two calls, and may continue by itself."""
-        of_tasks = (self.is_at_work(task) or self._is_about_to_wake(task) for task in self.between_calls)
-        return any(map(_is_thread_at_work, self._thread_frames())) or any(of_tasks)
+        return any(map(_is_thread_at_work, self._thread_frames())) or any(map(self.is_at_work, self.between_calls))
 
     def is_main_at_work(self) -> bool:
         """Return whether the function's own task is between two calls, and at work."""
@@ -127,10 +126,6 @@ class Survey:
         if self.calls.get(task):
             return True
         return _waiter(task) is not None and (context := _context_of(task)) is not None and self.awaits_call(context)
-
-    def _is_about_to_wake(self, task: _Task) -> bool:
-        """Return whether all that a task awaits has ended. asyncio wakes the task only a moment later."""
-        return {each.done() for each in self._awaited(task) or ()} == {True}
 
     def _is_started_by_code(self, task: _Task) -> bool:
         frames = self._frames(task) if (context := _context_of(task)) is not None and self.is_own(context) else []

@@ -27,6 +27,8 @@ from tallystick.workflows.values import Suspended
 
 _PRESSED_S: Final = 0.1
 """How long a run may do nothing but wait if other runs wait for the worker."""
+_WAKE_ITERATIONS: Final = 12
+"""Within so many iterations of the event loop, the end of a task reaches whoever awaits it."""
 _LOOK_AGAIN_S: Final = 2.0
 _HOLD_STEPS_S: Final = 60.0
 """How long the hold of a run waits for its other steps, before it interrupts them."""
@@ -123,7 +125,7 @@ class Suspension:
         """The scopes around the calls at which the run is held."""
         self._steps_changed: asyncio.Event | None = None
         self._awake_looks = 0
-        self._idle_timer: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.Handle | None = None
         self._decided: asyncio.Event | None = None
         """Exists while the idle timer is due at once."""
 
@@ -381,7 +383,7 @@ class Suspension:
         if is_idle and self.suspending is None and not (self.over.done() or self._on_hold):
             adjust = None if self.is_handed_back else self.patience_at_limits
             if (patience_s := adjust(self._patience_s) if adjust else self._patience_s) is not None:
-                self._idle_timer = self._loop.call_later(patience_s, self._begin_suspending)
+                self._idle_timer = self._loop.call_later(patience_s, self._check_idle)
                 self._decided = None if patience_s > 0 else asyncio.Event()
         # A run that keeps its worker may be waiting behind a block of its own former code.
         if self.after_replay and self._behind_blocks and not (self._idle_timer or self.is_handed_back):
@@ -407,9 +409,16 @@ class Suspension:
             self._decided.set()
             self._decided = None
 
-    def _begin_suspending(self) -> None:
+    def _check_idle(self, iterations: int = _WAKE_ITERATIONS) -> None:
+        """Look twice, since a task seems to wait for a moment longer when the tasks that it awaits have ended."""
+        is_at_work = iterations in (_WAKE_ITERATIONS, 0) and self._is_at_work()
+        if iterations and not is_at_work:
+            self._idle_timer = self._loop.call_soon(self._check_idle, iterations - 1)
+        else:
+            self._begin_suspending(is_at_work=is_at_work)
+
+    def _begin_suspending(self, *, is_at_work: bool) -> None:
         self._mark_decided()
-        is_at_work = self._is_at_work()
         if is_at_work and not self.is_handed_back:
             self._stay_awake()
             return
@@ -447,7 +456,7 @@ class Suspension:
                 "threads is busy outside a step or waits in an anyio task group. Put slow work into steps, use "
                 "agent.sleep for timers, and use asyncio.TaskGroup around long waits"
             )
-        self._idle_timer = self._loop.call_later(_LOOK_AGAIN_S, self._begin_suspending)
+        self._idle_timer = self._loop.call_later(_LOOK_AGAIN_S, self._check_idle)
         self._offer_place()
 
     async def _suspend(self, request: workflow_pb2.SuspendRunRequest) -> None:

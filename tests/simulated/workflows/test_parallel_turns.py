@@ -59,18 +59,24 @@ async def test_a_run_is_not_suspended_between_the_calls_of_a_loop(cluster, clien
         assert await (await client.agent("ann").start(job, wait, in_tool)).result(timeout_s=60) == "done"
 
 
+@pytest.mark.parametrize("how", ["gather", "wait", "as_completed"])
 @simulated()
-async def test_code_is_at_work_while_the_end_of_a_task_is_on_its_way_to_a_gather(cluster, client):
+async def test_a_run_is_not_suspended_while_the_end_of_a_task_is_on_its_way(cluster, client, how):
     @tallystick.workflow(name="ending-task")
-    async def job(agent):
-        code, seen = execution_of(CURRENT.get())._code, []
-        task = asyncio.create_task(work())
-        task.add_done_callback(lambda _: seen.append(code.may_continue()))
-        await asyncio.gather(task)
-        return seen
+    async def job(agent, how):
+        suspension, waiting = execution_of(CURRENT.get()).suspension, asyncio.ensure_future(agent.receive())
+        task = asyncio.create_task(asyncio.sleep(0.5))
+        task.add_done_callback(lambda _: suspension._check_idle())  # Its timer may fire at just this moment.
+        if how == "as_completed":
+            await next(iter(asyncio.as_completed([task])))
+        else:
+            await (asyncio.gather(task) if how == "gather" else asyncio.wait([task]))
+        await asyncio.sleep(1)
+        waiting.cancel()
+        return "done"
 
     async with client.worker(job):
-        assert await (await client.agent("ann").start(job)).result(timeout_s=60) == [True]
+        assert await (await client.agent("ann").start(job, how)).result(timeout_s=60) == "done"
 
 
 @pytest.mark.parametrize(("concurrency", "is_safe"), [(1, False), (2, True)])
