@@ -351,7 +351,9 @@ class Replay:
                 await self._proceed_in_races(call)
             if scope.inside:
                 uses_key = (call.step is not None and call.step.step.takes_key) or self.reads_key(call.label)
-                scope.report(call.label, call.name, uses_key=uses_key, own_id=call.own_id)
+                scope.report(
+                    call.label, call.name, uses_key=uses_key, own_id=call.own_id, handling=call.caller.handling
+                )
                 if call.name.startswith(self.run_name):
                     self.stored.add_inner(call.name, Origin.of(call.cause))
             if not call.has_outcome:

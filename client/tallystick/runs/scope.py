@@ -53,13 +53,14 @@ class _DoneAnswer(NamedTuple):
 
 
 class Action(NamedTuple):
-    """A call in a scope, or the reading of that scope's key. `own_id` is as in `Call`."""
+    """A call in a scope, or the reading of that scope's key. `own_id` is as in `Call`, `handling` as in `Caller`."""
 
     scope: Scope
     label: str
     name: str
     uses_key: bool = False
     own_id: str | None = None
+    handling: BaseException | None = None
 
 
 class Scope:
@@ -128,10 +129,12 @@ class Scope:
         for scope in self.chain:
             scope.asked.add(call_id)
 
-    def report(self, label: str, name: str, *, uses_key: bool, own_id: str | None = None) -> None:
+    def report(
+        self, label: str, name: str, *, uses_key: bool, own_id: str | None = None, handling: BaseException | None = None
+    ) -> None:
         """Pass a call to the nearest `on_call`."""
         if on_call := next((each.on_call for each in reversed(self.chain) if each.on_call), None):
-            on_call(Action(self, label, name, uses_key, own_id))
+            on_call(Action(self, label, name, uses_key, own_id, handling))
 
     def entered(self) -> AbstractContextManager[None]:
         """Make this the scope of the code in the block."""

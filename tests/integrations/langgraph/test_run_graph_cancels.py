@@ -1,6 +1,7 @@
 """What the run and the next turn learn about a turn of a graph that was cancelled."""
 
 import pytest
+from langgraph.types import interrupt
 
 import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
@@ -48,6 +49,35 @@ def test_a_cancel_says_what_may_have_happened(text, inner_text, warning, result)
 
     deploy(graph := bot(pay))
     simulate(scenario)
+
+
+def test_a_cleanup_around_an_interrupt_runs_after_the_answer():
+    done = []
+
+    @tallystick.step
+    async def do(what):
+        done.append(what)
+
+    async def pay(amount: int) -> str:
+        """Pay from a reservation."""
+        await do("reserve")
+        try:
+            if interrupt("Use it?"):
+                await do("use")
+        finally:
+            await do("release")
+        return "paid"
+
+    async def scenario(_cluster, client):
+        async with client.worker(chat):
+            await has_status(run := await client.agent("ann").start(chat, "fail"), "waiting")
+            async for question in client.questions():
+                await client.answer(question.id, value=True)
+            await has_status(run, "failed")  # The model fails after the tool.
+
+    deploy(bot(pay))
+    simulate(scenario)
+    assert done == ["reserve", "use", "release"]
 
 
 def test_the_next_turn_has_a_reply_that_has_used_up_the_budget():

@@ -298,6 +298,12 @@ class GraphTasks(BaseCallbackHandler):
 
     def _check_call(self, part: Part, action: Action) -> None:
         """Stop a part before it acts without an answer, or repeats an effect with another key."""
+        if isinstance(action.handling, GraphInterrupt):  # A stored cleanup wouldn't run again after the answer.
+            warn_once(
+                f"{part.label} calls {action.label} while an interrupt suspends it, so that call isn't made now. A "
+                "`finally` block runs again after the answer. To announce the question, make the call before it"
+            )
+            raise action.handling
         task = self._parts.get(part.ns, part)
         task.refusal = task.refusal or self.answers.check_call(part.scope, part.label, action, part.task)
         if action.uses_key and action.scope is part.scope and not (part.has_used_key or task.refusal):
