@@ -16,11 +16,22 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from tallystick.runs.equal_calls import Origin, Origins
-from tallystick.runs.identity import ASK, NAMED_STEP, OTHERS_STEP, STEP, call_digest, call_parts, once_name, once_values
+from tallystick.runs.identity import (
+    ASK,
+    CHILD,
+    NAMED_STEP,
+    OTHERS_STEP,
+    STEP,
+    call_digest,
+    call_parts,
+    once_name,
+    once_values,
+)
 from tallystick.runs.log import RunLog
 from tallystick.runs.mix_ups import MixUps
 from tallystick.runs.notes import CHILD_BEGUN, DIVERGED, KEPT, PASSED, Notes
 from tallystick.runs.scope import Caller, Scope
+from tallystick.runs.step_function import EFFECTS
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
 if TYPE_CHECKING:
@@ -31,6 +42,10 @@ CANDIDATES: Final = 100
 
 ADDRESSED: Final = ("agent.start", "agent.send", "agent.run")
 """The calls whose target may have a name that a model or `uuid4` has chosen."""
+
+_WRITES: Final = frozenset(
+    f"agent.{each}" for each in ("append", "append_many", "checkpoint", "record", "run", "save", "send", "update")
+)
 
 
 class Candidates:
@@ -161,6 +176,13 @@ class Candidates:
         if stored not in self._may_have_happened or stored.step is None:
             self._may_have_happened[stored] = await self._log.find(stored.name) is not None
         return self._may_have_happened[stored]
+
+
+def is_unmarked_effect(stored: StoredCall) -> bool:
+    """Return whether only its label shows that a call is an effect, since 0.3.0 didn't store that."""
+    if stored.origin.effect or stored.origin.outer or stored.lasting:
+        return False
+    return stored.label in EFFECTS or stored.label in _WRITES or stored.label.startswith(CHILD)
 
 
 def _is_alike(origin: Origin, call: Call) -> bool:

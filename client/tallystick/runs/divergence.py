@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
-from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates
+from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates, is_unmarked_effect
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, STEP, call_name, call_parts, stored_label
 from tallystick.runs.log import RunLog, returning
@@ -190,6 +190,8 @@ class Divergence:
     async def warn_of_unasked(self, scope: Scope, *, is_cancelled: bool = False) -> None:
         """Warn if the run's function has ended without asking for a stored effect, whatever change has caused it."""
         effects = await self.candidates.unasked_effects(scope) + await self.candidates.passed_by_loops(scope)
+        if is_cancelled:
+            effects += await self.unmarked_effects(scope)
         if left := [each for each in effects if await self.candidates.may_have_happened(each)]:
             warning = (
                 f"a run of agent {self._agent} has ended without asking for its stored call of "
@@ -200,6 +202,13 @@ class Divergence:
             self._notes.add_warning(left[0].id, warning)
         if left or self.mixed_up:
             await self._notes.write()
+
+    async def unmarked_effects(self, scope: Scope) -> list[StoredCall]:
+        """Do the same as `Candidates.unasked_effects` for the calls that 0.3.0 has stored."""
+        found = list(filter(is_unmarked_effect, await self.candidates.unasked(scope)))
+        inner = await self._stored.inside_asked_steps(found, scope)
+        own = [each for each in found if not (each in inner or self._was_in_handler(each))]
+        return [each for each in own if await self.candidates.may_have_happened(each)]
 
     async def _after_other_tasks(self, call: Call, passed: list[StoredCall]) -> list[StoredCall]:
         now_s = asyncio.get_running_loop().time
@@ -259,7 +268,7 @@ class Divergence:
         return not passed if has_origins else passed == await self._stored.inside_asked_steps(passed, scope)
 
     def _was_in_handler(self, stored: StoredCall) -> bool:
-        """0.3.0 didn't store this. Its call counts if it lies between a stored failure and the retry of that."""
+        """Return whether a call handled an error. One of 0.3.0 counts if it lies between a failure and its retry."""
         if stored.origin.effect:
             return bool(stored.origin.in_handler)
         return any(failed < stored.seq < retried for failed, retried in self._notes.retried_failures)

@@ -17,13 +17,13 @@ from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick._rpc.older_nodes import needs_upgrade, upgrade_needed
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 from tallystick.leases.lease import ClaimedLease
-from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP
+from tallystick.runs.candidates import is_unmarked_effect
+from tallystick.runs.identity import LIMIT, NAMED_STEP, STEP
 from tallystick.runs.limit_block import AROUND, entry_digest
 from tallystick.runs.log import AgentLog, StoredStep
 from tallystick.runs.permits import Permit
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
-from tallystick.runs.step_function import EFFECTS
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import watching_threads
 from tallystick.v1 import workflow_pb2
@@ -47,9 +47,6 @@ _ATTEMPTS: Final = 3
 _LOOK_AGAIN_S: Final = 0.02
 _QUIET_LOOKS: Final = 5
 _UNWIND_S: Final = 1.0
-_WRITES: Final = frozenset(
-    f"agent.{each}" for each in ("append", "append_many", "checkpoint", "record", "run", "save", "send", "update")
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,9 +307,4 @@ class _DryExecution(Execution):
         if origin.identified_by:
             # The step around it, its name, or the values that identify it may have changed.
             return bool(origin.outer) or stored.is_undefined or is_passed
-        if origin.effect or self._replay.reads_key(label):
-            return True
-        if origin.outer:
-            return False
-        # 0.3.0 didn't store which calls are effects.
-        return label in EFFECTS or label in _WRITES or label.startswith(CHILD)
+        return bool(origin.effect) or self._replay.reads_key(label) or is_unmarked_effect(stored)

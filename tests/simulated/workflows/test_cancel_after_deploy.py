@@ -85,6 +85,24 @@ async def test_keep_lets_a_cancelled_run_reach_its_cleanup(cluster, client, body
         await has_cleaned_up(run)
 
 
+@pytest.mark.parametrize(("body", "strict"), [(new_payment, True), (new_payment, False), (book, True)])
+@simulated()
+async def test_effects_without_origins_keep_their_cleanup(cluster, client, monkeypatch, body, strict):
+    with monkeypatch.context() as patch:  # 0.3.0 stored neither of these.
+        patch.setattr("tallystick.runs.equal_calls.Origin.cause", "")
+        patch.setattr("tallystick.workflows.progress.Progress.note_waits", lambda _: None)
+        run = await cancelled_after_deploy(client, body)
+    async with client.worker(deployed, strict=strict):
+        if not strict:
+            await has_status(run, "cancelled")
+            assert "cleanup was skipped" in str((await run.info()).warnings)
+            return
+        if body is new_payment:
+            await is_held(run)
+            await run.resolve("keep")
+        await has_cleaned_up(run)
+
+
 @simulated()
 async def test_the_earlier_code_finishes_the_cancel(cluster, client):
     run = await cancelled_after_deploy(client, added_step)
