@@ -6,7 +6,7 @@ import pytest
 
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.loop_checks import PROGRAM, replayed
-from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.harness import has_status, killed_afterwards
 
 PRICE = {"input_tokens": 10_000, "output_tokens": 0}
 
@@ -50,6 +50,46 @@ class CutCalls:
         status, calls = ("cancelled", 1) if cut == "cancel" else ("failed", 3)
         assert self.outcome(cut, 100, status) == (calls, 0)
         assert self.outcome(cut, 0, status) == (0, 1)
+
+    def warnings_after(self, cut, *, budget=10, price=PRICE, **options):
+        """Cut off a run's first execution. Return how many warnings of such calls it has once it is done."""
+        has_begun, is_first = asyncio.Event(), True
+
+        async def stream():
+            yield 100
+            has_begun.set()
+            await asyncio.sleep(100 if is_first and cut != "kill after the call" else 1)
+
+        async def body(agent):
+            async with asyncio.timeout(2 if is_first and cut == "timeout" else None):
+                await self.say(agent, stream, price=price, **options)
+
+        async def scenario(cluster, client):
+            nonlocal is_first
+            talk = replayed.with_options(budget={"dollars": budget}) if budget else replayed
+            async with client.worker(replayed, grace_s=0) if cut == "stop" else killed_afterwards(cluster, replayed):
+                run = await client.agent("ann").start(talk)
+                await has_begun.wait()
+                await cluster.sleep(3)
+            is_first = False
+            if cut == "timeout":
+                await run.retry()
+            async with client.worker(replayed):
+                await run.result(timeout_s=100)
+            return sum("cut off" in each for each in (await run.info()).warnings)
+
+        PROGRAM["body"] = body
+        return simulate(scenario)
+
+    @pytest.mark.parametrize("cut", ["kill", "stop"])
+    def test_a_call_that_was_lost_with_its_worker_gives_the_warning(self, cut):
+        assert self.warnings_after(cut) == 1
+
+    def test_a_later_execution_does_not_warn_if_no_budget_misses_anything(self):
+        assert self.warnings_after("kill after the call") == 0
+        assert self.warnings_after("timeout") == 0
+        assert self.warnings_after("kill", budget=None) == 0
+        assert self.warnings_after("kill", price=dict.fromkeys(PRICE, 0)) == 0
 
     def test_a_timeout_before_the_first_token_gives_the_warning(self):
         assert self.outcome("silent", 0, "failed") == (0, 1)

@@ -1,19 +1,24 @@
-"""Count the model calls that a timeout, a cancel or a broken stream has cut off, since providers charge for them."""
+"""Count model calls that a timeout, a cancel, a broken stream or a crash has cut off. Providers charge for them."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from contextvars import Context
 from dataclasses import dataclass
 from typing import Final
 
 from tallystick._model.digests import digest_of
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops import LoopOptions
+from tallystick.integrations._uncounted_calls import has_model_budget
 from tallystick.runs.current import CURRENT
+from tallystick.runs.log import BEGIN_AFTER_S
+from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
-from tallystick.workflows.execution import execution_of
+from tallystick.runs.scope import Scope
+from tallystick.workflows.execution import Execution, execution_of
 
 _UNCOUNTED: Final = (
     "a model call was cut off before its cost was known, so the budget hasn't counted it. The provider may still "
@@ -32,23 +37,80 @@ class PartialUsage:
 
     @contextmanager
     def counted_if_cut(self, options: LoopOptions) -> Iterator[None]:
-        """Call `count` if the block raises."""
+        """Call `count` if the block raises, or if an earlier execution has ended within the current step."""
+        scope = CURRENT.get()
+        if scope and has_model_budget(scope) and _follows_lost_attempt(scope):
+            self.count(options, asyncio.CancelledError())
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:
-            self.count(options, error)
+            is_counted = self.count(options, error)
+            if scope and is_counted and isinstance(error, asyncio.CancelledError) and has_model_budget(scope):
+                scope.run.replay.notes.add(BEGUN, _counted_key(scope, scope.attempt), {})  # Its step may get no end.
             raise
 
-    def count(self, options: LoopOptions, error: BaseException) -> None:
-        """Add the tokens to the current step, or give the run a warning if its budget misses the call."""
+    def count(self, options: LoopOptions, error: BaseException) -> bool:
+        """Add the tokens to the current step and return True, or give the run a warning if its budget misses them."""
         if not (self.has_streamed or isinstance(error, asyncio.CancelledError | TimeoutError)):
-            return  # Nothing shows that the provider has accepted the request.
-        execution = execution_of(scope.run.payer or scope) if (scope := CURRENT.get()) else None
-        if execution is None or execution.run.has_ended or execution.suspension.over.done():
-            return
+            return False  # Nothing shows that the provider has accepted the request.
+        if (scope := CURRENT.get()) is None or (execution := _live_execution(scope)) is None:
+            return False
         try:
             options.report(self.model, self.input_tokens, self.output_tokens, is_cut=True)
         except Invalid:  # It must not replace the call's own error.
             if execution.budgeted:
                 warn_once(_UNCOUNTED)
                 execution.run.replay.notes.add_warning(digest_of(["cut call"]), _UNCOUNTED)
+            return False
+        return True
+
+
+def note_open_call(scope: Scope, model: str, options: LoopOptions) -> None:
+    """Under a budget, note the begin of a model call that is no step. If it has that note, an attempt was lost."""
+    if scope.run.replay.notes.get(BEGUN, _open_key(scope)):
+        with scope.entered():
+            PartialUsage(model).count(options, asyncio.CancelledError())
+    elif has_model_budget(scope):
+        scope.run.replay.notes.add(BEGUN, _open_key(scope), {})
+        _write_notes_soon(scope)
+
+
+def note_ended_call(scope: Scope) -> None:
+    """Withdraw the note of `note_open_call`, unless the call has ended because the run has left this worker."""
+    notes = scope.run.replay.notes
+    if (note := notes.get(BEGUN, _open_key(scope))) and _live_execution(scope) and notes.withdraw([note]):
+        _write_notes_soon(scope)
+
+
+def _write_notes_soon(scope: Scope) -> None:
+    """The delay is that of a step's begin, and saves the commits for a call that ends at once."""
+
+    async def write() -> None:
+        await asyncio.sleep(BEGIN_AFTER_S)
+        if _live_execution(scope):
+            with suppress(TallystickError):  # The run's next write tries again.
+                await scope.run.replay.notes.write()
+
+    scope.run.loop.create_task(write(), context=Context())
+
+
+def _live_execution(scope: Scope) -> Execution | None:
+    """Return the execution that pays for a scope, unless it is over."""
+    execution = execution_of(scope.run.payer or scope)
+    return None if execution is None or execution.run.has_ended or execution.suspension.over.done() else execution
+
+
+def _follows_lost_attempt(scope: Scope) -> bool:
+    """Return whether the last attempt at this step has a stored begin, but has neither ended nor been counted."""
+    stored = scope.run.replay.stored.get(scope.inside)
+    if not (stored and stored.step) or stored.step.ended_seq or scope.attempt > stored.step.attempt + 1:
+        return False
+    return scope.run.replay.notes.get(BEGUN, _counted_key(scope, stored.step.attempt)) is None
+
+
+def _open_key(scope: Scope) -> str:
+    return digest_of(["open model call", scope.id])
+
+
+def _counted_key(scope: Scope, attempt: int) -> str:
+    return digest_of(["counted attempt", scope.id, attempt])

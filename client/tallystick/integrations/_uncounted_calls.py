@@ -42,8 +42,7 @@ class _Watch:
 @contextmanager
 def watching_calls(scope: Scope, label: str, *, has_limit: bool) -> Iterator[None]:
     """Warn if the block succeeds after such calls, unless it reports usage or, without a budget, takes a permit."""
-    execution = execution_of(scope.run.payer or scope)
-    has_budget = bool(execution and _FIGURES.intersection(execution.budgeted))
+    has_budget = has_model_budget(scope)
     if not (has_budget or has_limit):
         yield
         return
@@ -68,6 +67,12 @@ def watching_calls(scope: Scope, label: str, *, has_limit: bool) -> Iterator[Non
         warn_once(warning)
         if scope.run.workflow and not scope.run.has_ended:
             scope.run.replay.notes.add_warning(digest_of(["uncounted", label, name]), warning)
+
+
+def has_model_budget(scope: Scope) -> bool:
+    """Return whether a budget counts the dollars or the tokens of the model calls in a scope."""
+    execution = execution_of(scope.run.payer or scope)
+    return bool(execution and _FIGURES.intersection(execution.budgeted))
 
 
 def note_durable_loop() -> None:

@@ -20,6 +20,7 @@ class TestCutCalls(CutCalls):
             async for tokens in stream():
                 reported.append(tokens)
                 yield ""  # `FunctionModel` would estimate the tokens of any other text.
+            yield "Well"
 
         class Streaming(FunctionModel):
             @asynccontextmanager

@@ -32,7 +32,7 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.errors import Invalid, Refused, TallystickError
-from tallystick.integrations._cut_calls import PartialUsage
+from tallystick.integrations._cut_calls import PartialUsage, note_ended_call, note_open_call
 from tallystick.integrations._late_results import keep_worker, warn_of_late_end
 from tallystick.integrations._loops import LoopOptions, ends_turn, is_cancelled, outline, refusal_in
 from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
@@ -379,8 +379,8 @@ class GraphTasks(BaseCallbackHandler):
 
     def on_llm_start(self, serialized: dict[str, Any] | None, *_: Any, run_id: UUID, **event: Any) -> None:
         self.has_called_model = True
-        part = self._begin_call(run_id, event, "model", None, self._options.model)
-        part.model = part.model or (serialized or {}).get("name", "")
+        model = (event.get("metadata") or {}).get("ls_model_name") or (serialized or {}).get("name", "")
+        part = self._begin_call(run_id, event, "model", None, self._options.model, model)
         part.used = PartialUsage(part.model)
         part.is_silent |= TAG_NOSTREAM in (event.get("tags") or ())
         if self.permits:
@@ -488,7 +488,7 @@ class GraphTasks(BaseCallbackHandler):
         return part
 
     def _begin_call(
-        self, run_id: UUID, event: Mapping[str, Any], label: str, identity: object, retry: RetryPolicy
+        self, run_id: UUID, event: Mapping[str, Any], label: str, identity: object, retry: RetryPolicy, model: str = ""
     ) -> Part:
         """Equal calls are counted. One that follows a failed one is its retry, and gets its name and so its key."""
         parent, outer = self._caller(event)
@@ -497,9 +497,8 @@ class GraphTasks(BaseCallbackHandler):
         with self._lock:
             failed = self._failed_names.get((outer, request))
             name = failed.pop() if failed else call_name(self._run.name, label, digest, outer.counts.next(digest))
-        part = Part(label, parent.ns, parent.task, self._scope(outer, name), outer, retry)
+        part = Part(label, parent.ns, parent.task, self._scope(outer, name), outer, retry, model)
         part.request, part.is_in_step = request, parent.is_in_step or outer is not parent.scope
-        part.model = (event.get("metadata") or {}).get("ls_model_name") or ""
         self._starts[series := f"{outer.inside} {label} {part.model}"] += 1
         part.place = series, self._starts[series]
         self._begin(run_id, parent, part)
@@ -540,6 +539,8 @@ class GraphTasks(BaseCallbackHandler):
                 part.timer = self._run.loop.call_later(left_s, expire)
 
         part.is_admitted = True
+        if part.label == "model":
+            note_open_call(part.scope, part.model, self._options)
         if part.request and (timeout_s := part.retry.timeout_s):
             part.scope.clock = StepClock(timeout_s, set_left, stops_for_questions=True)
             set_left(timeout_s)
@@ -595,7 +596,7 @@ class GraphTasks(BaseCallbackHandler):
             self._new_failures.add(part.task)
 
         def end() -> None:
-            self._count_if_cut(part, error)
+            self._finish_counting(part, error)
             suspension.count_call(part.outer, -1)
             if is_cancel:
                 self._execution.waits.cuts.end_waits(scope, is_cut=True)
@@ -623,10 +624,12 @@ class GraphTasks(BaseCallbackHandler):
 
         self._on_loop(end)
 
-    def _count_if_cut(self, part: Part, error: BaseException | None) -> None:
+    def _finish_counting(self, part: Part, error: BaseException | None) -> None:
         if error is not None and part.used and part.is_admitted:
             with part.scope.entered():
                 part.used.count(self._options, error)
+        if part.label == "model" and part.is_admitted:
+            note_ended_call(part.scope)
 
     def _pass_on_refusal(self, part: Part, error: BaseException | None) -> None:
         """A `ToolNode` or middleware may catch the error of a call or a subgraph, and show it only to the model."""

@@ -12,6 +12,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 
 from tallystick.integrations._cut_calls import PartialUsage
 from tallystick.integrations._loops import LoopOptions
+from tallystick.integrations._uncounted_calls import setting
 
 _USED: Final[ContextVar[PartialUsage | None]] = ContextVar("tallystick_pydantic_ai_stream", default=None)
 
@@ -19,13 +20,8 @@ _USED: Final[ContextVar[PartialUsage | None]] = ContextVar("tallystick_pydantic_
 @contextmanager
 def counted_if_cut(model: str, options: LoopOptions) -> Iterator[None]:
     """Count the model call in the block if it is cut off."""
-    around = _USED.get()
-    _USED.set(used := PartialUsage(model))
-    try:
-        with used.counted_if_cut(options):
-            yield
-    finally:
-        _USED.set(around)
+    with setting(_USED, used := PartialUsage(model)), used.counted_if_cut(options):
+        yield
 
 
 def metered(model: Model) -> Model | None:
