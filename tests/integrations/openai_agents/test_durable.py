@@ -8,8 +8,8 @@ from agents import Agent, Model, Runner, Usage, function_tool
 from agents.mcp import MCPServer
 from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
 from mcp import types
-from openai.types.responses import ResponseTextDeltaEvent
-from openai.types.responses.response_output_item import McpApprovalRequest
+from openai.types.responses import ResponseReasoningItem, ResponseTextDeltaEvent
+from openai.types.responses.response_output_item import McpApprovalRequest, McpCall
 from pydantic import BaseModel
 
 import tallystick
@@ -156,6 +156,34 @@ def test_the_approval_of_a_hosted_tool_is_a_question():
     tool = agents.HostedMCPTool({"type": "mcp", "server_label": "bank", "require_approval": "always"})
     execute(lambda _: answer(Agent(name="bot", model=model, tools=[tool])), [False])
     assert model.calls[-1].input[-1]["approve"] is False
+
+
+@pytest.mark.parametrize(
+    ("answers", "told"),
+    [([], "not been made"), ([True], "not been made"), ([True, True], "may or may not")],
+    ids=["at the first approval", "at the second approval", "in the call"],
+)
+def test_a_turn_that_is_cut_off_is_saved_without_an_open_hosted_approval(answers, told):
+    call = {"arguments": "{}", "name": "pay", "server_label": "bank"}
+    first, second = (McpApprovalRequest(id=id_, type="mcp_approval_request", **call) for id_ in "ab")
+    made = McpCall(id="made", type="mcp_call", approval_request_id="a", output="paid", **call)
+    replies = [[ResponseReasoningItem(id="why", summary=[], type="reasoning"), first], [made, second]]
+
+    class Hosting(ScenarioModel):
+        async def get_response(self, **_call):
+            return agents.ModelResponse(replies.pop(0), Usage(), None) if replies else await asyncio.Event().wait()
+
+    async def body(agent):
+        session = TallystickSessions(agent.client).session("ann")
+        tool = agents.HostedMCPTool({"type": "mcp", "server_label": "bank", "require_approval": "always"})
+        hosting = Agent(name="bot", model=Hosting(), tools=[tool])
+        await agent.first(turn=answer(hosting, session=session), late=agent.sleep(60))
+        return await session.get_items()
+
+    items = execute(body, answers)
+    names = [each.get("id") or each.get("content") or each["approve"] for each in items]
+    assert names == ["go", "why", "a", *([True, "made", "b"] if answers else []), False]
+    assert told in items[-1]["reason"]
 
 
 @pytest.mark.long(keep=1)

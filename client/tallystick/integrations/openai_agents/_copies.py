@@ -75,13 +75,23 @@ class DurableCopies:
         self._replies = 0
         self._places: dict[str, JSON] = {}
         self._calls: dict[str, tuple[JSON, dict[str, Any], dict[str, Any]]] = {}
+        self._hosted_items: list[dict[str, Any]] = []
+        self._hosted_answers: dict[str, bool] = {}
 
     def tool_items(self) -> list[dict[str, Any]]:
-        """Return the tool calls that have begun or have asked for approval, each followed by its result so far."""
+        """Return the tool calls that have begun or have asked for approval, with their results so far."""
         for place, _, result in self._calls.values():
             if result["output"] == NO_RESULT:
                 result["output"] = self.loop.missing_result(place)
-        return [item for _, call, result in self._calls.values() for item in (call, result)]
+        asked = [each["id"] for each in self._hosted_items if each["type"] == "mcp_approval_request"]
+        local = [item for _, call, result in self._calls.values() for item in (call, result)]
+        return [*self._hosted_items, *map(self._hosted_response, asked), *local]
+
+    def _hosted_response(self, request_id: str) -> dict[str, Any]:
+        response = {"type": "mcp_approval_response", "approval_request_id": request_id}
+        if request_id in self._hosted_answers:
+            return {**response, "approve": self._hosted_answers[request_id]}
+        return {**response, "approve": False, "reason": self.loop.missing_result(self._places[request_id])}
 
     def agent(self, given: Agent[Any]) -> Agent[Any]:
         """Return the copy of an agent, which hands off to copies."""
@@ -178,6 +188,8 @@ class DurableCopies:
         stored = await self.loop.call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
         self._replies += 1
         self._keep_if_final(stored["output"])
+        if not self.final_reply:
+            self._hosted_items += _hosted_items(stored["output"])
         calls = (at for at, item in enumerate(stored["output"]) if item.get("type") == "function_call")
         self.loop.tool_calls.expect(self._replies, calls)
         tally(self.usage, deserialize_usage(stored["usage"]))
@@ -319,7 +331,19 @@ class DurableCopies:
 
     async def _approve_hosted(self, request: agents.MCPToolApprovalRequest) -> agents.MCPToolApprovalFunctionResult:
         call = request.data
-        return {"approve": await self.loop.approve(self._places[call.id], call.name, _parsed(call.arguments))}
+        is_approved = await self.loop.approve(self._places[call.id], call.name, _parsed(call.arguments))
+        self._hosted_answers[call.id] = is_approved
+        return {"approve": is_approved}
+
+
+def _hosted_items(output: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return a reply's hosted MCP calls and requests for approval, each after the reasoning that OpenAI demands."""
+    items, reasoning = list[dict[str, Any]](), list[dict[str, Any]]()
+    for each in output:
+        if each.get("type") in ("mcp_call", "mcp_approval_request"):
+            items += [*reasoning, each]
+        reasoning = [*reasoning, each] if each.get("type") == "reasoning" else []
+    return items
 
 
 def _is_blocking(tool: FunctionTool) -> bool:

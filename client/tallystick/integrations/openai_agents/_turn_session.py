@@ -12,7 +12,7 @@ from agents import RunContextWrapper, Session, TResponseInputItem
 from agents.memory import resolve_session_limit
 
 from tallystick._model.digests import digest_of
-from tallystick.integrations._loops import Loop
+from tallystick.integrations._loops import NO_RESULT, Loop
 from tallystick.integrations.openai_agents._sessions import TallystickSession
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
@@ -66,6 +66,8 @@ class TurnSession:
         items = self._items + _without(tool_items, self._items)
         if not any(each.get("role") == "assistant" for each in self._items[-1:]):
             items += reply
+        if not self._has_ended:
+            items = _with_closed_approvals(items)
         for number in itertools.count(1):
             part = f"part {number}"
             if part not in self._writes:  # Otherwise a cancel has interrupted this method.
@@ -109,11 +111,22 @@ class TurnSession:
         return await self._loop.call("session/read", place, keep, RetryPolicy())
 
 
+def _with_closed_approvals(items: list[Any]) -> list[Any]:
+    """Withdraw each approval of a hosted call that has no result, since the next turn would make that call again."""
+    made = {each.get("approval_request_id") for each in items if each.get("type") == "mcp_call"}
+    return [
+        {**each, "approve": False, "reason": NO_RESULT}
+        if each.get("approve") and each.get("approval_request_id") not in made
+        else each
+        for each in items
+    ]
+
+
 def _without(items: Iterable[Any], known: Iterable[Any]) -> list[Any]:
     """Return the items beyond the known ones. Texts aren't compared, since a prompt or a result may have changed."""
 
     def kind(item: Any) -> object:
-        return item.get("role") or item.get("type"), item.get("call_id")
+        return item.get("role") or item.get("type"), item.get("call_id") or item.get("approval_request_id")
 
     left, rest, reasoning = Counter(map(kind, known)), list[Any](), list[Any]()
     for each in items:
