@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self
 
 from tallystick._inspection.closures import captured
 from tallystick._model.json import JSON, check_text
+from tallystick._model.limit import Limit
 from tallystick._util.signatures import signature
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT
@@ -179,10 +180,8 @@ class Workflow(Generic[ResultT]):
             return "needs a first parameter, which gets the agent"
         if taken := sorted(_OPTIONS_OF_START & self._signature.parameters.keys()):
             return f"has the parameter {taken[0]!r}, which is an option of `start`: rename it"
-        if captured := _captured_values(function):
-            return (
-                f"has captured {captured[0]!r}, which a worker in another process doesn't have: pass it as an argument"
-            )
+        if problem := _captured_problem(function):
+            return problem
         if not (isinstance(self.max_recoveries, int) and 0 <= self.max_recoveries < 2**31):
             return "needs a whole number from 0 on as max_recoveries"
         return "needs a name: a lambda has none" if self.name in ("", "<lambda>") else ""
@@ -327,6 +326,12 @@ def stored_call(
     return name, arguments
 
 
-def _captured_values(function: Callable[..., object]) -> list[str]:
-    """Return the variables of outer functions that it uses, but for functions, classes and modules."""
-    return [name for name, value in captured(function).items() if not (callable(value) or inspect.ismodule(value))]
+def _captured_problem(function: Callable[..., object]) -> str:
+    """Describe the first variable of an outer function that it uses, but for functions, classes and modules."""
+    for name, value in captured(function).items():
+        if not (callable(value) or inspect.ismodule(value)):
+            remedy = "pass it as an argument"
+            if isinstance(value, Limit):
+                remedy = f"write `{name} = tallystick.Limit(...)` at the top level of the module or in the workflow"
+            return f"has captured {name!r}, which a worker in another process doesn't have: {remedy}"
+    return ""

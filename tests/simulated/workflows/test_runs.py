@@ -491,7 +491,7 @@ async def test_nothing_is_stored_before_all_nodes_are_upgraded(cluster, client, 
 
 
 def test_functions_that_a_worker_could_not_call_are_refused():
-    captured = {}
+    captured, calls = {}, tallystick.Limit("calls", concurrency=1)
 
     class Robot:
         async def work(self, agent): ...
@@ -508,6 +508,7 @@ def test_functions_that_a_worker_could_not_call_are_refused():
         (Robot.work, "no method"),
         (Robot().work, "no method"),
         (closure, "captured 'captured'"),
+        (lambda agent: agent.limit(calls), "write `calls = tallystick.Limit.* at the top level"),
         (generator, "emit"),
         (reserved, "'timeout'"),
         (lambda agent: None, "lambda"),
