@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
-from typing import Any, Final
+from typing import Any
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -20,10 +20,7 @@ from tallystick.runs.log import returning
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.workflows.cancellation import THREAD_STEPS_S
 from tallystick.workflows.execution import execution_of
-
-_LOOK_AGAIN_S: Final = 0.1
 
 
 async def call_blocking(
@@ -90,15 +87,12 @@ def keep_worker(scope: Scope) -> None:
     """Don't suspend the run while a thread of this step is at work, since its outcome could no longer be stored."""
     if (execution := execution_of(scope)) is None or execution.cancellation.is_delivered:
         return
-    suspension, cancellation, loop = execution.suspension, execution.cancellation, scope.run.loop
-    until_s = loop.time() + THREAD_STEPS_S
 
     async def wait() -> None:
-        with suspension.calling(scope.chain[0]):
-            while cancellation.open_job(scope.inside) and loop.time() < until_s and not suspension.over.done():
-                await asyncio.wait([suspension.over], timeout=_LOOK_AGAIN_S)
+        with execution.suspension.calling(scope.chain[0]):
+            await execution.cancellation.wait_for_jobs(scope.inside)
 
-    loop.create_task(wait(), context=Context())
+    scope.run.loop.create_task(wait(), context=Context())
 
 
 async def warn_of_late_end(scope: Scope, label: str, outcome: JSON = None) -> None:

@@ -35,6 +35,7 @@ from tallystick.runs.retry import refused_by_older_nodes
 from tallystick.runs.scope import INLINE_CALL, outside_runs
 from tallystick.runs.spare_threads import spare_threads
 from tallystick.runs.state_turns import MustGiveWayError, StateTurns
+from tallystick.runs.threads import end_of
 from tallystick.v1 import permit_pb2 as pb
 
 if TYPE_CHECKING:
@@ -200,8 +201,7 @@ class Permits:
         """Delay the end of a failed attempt, which releases its permit, while its threads are still at work."""
         permit, until_s = AROUND.get()[-1], self._run.loop.time() + PERMIT_THREAD_S
         while permit.limit.concurrency and (job := self._open_job(permit)):
-            (ended := asyncio.wrap_future(job)).add_done_callback(lambda done: done.cancelled() or done.exception())
-            await asyncio.wait([ended], timeout=until_s - self._run.loop.time())
+            await asyncio.wait([end_of(job)], timeout=until_s - self._run.loop.time())
             if not job.done():
                 warn_once(f"a thread of a failed step hangs, so it no longer counts for limit {permit.limit.name!r}")
                 return

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 _DONE_ANSWERS: Final = 5
 """A task keeps the last answer of `done()` for at most this many functions."""
 
-_ITERATIONS: Final = 12
+WAKE_ITERATIONS: Final = 12
 """Iterations of the event loop before each result. They let new tasks make their calls, and let the last
 result reach whoever waits for it: each level of `gather`, `wait` or `wait_for` takes up to three."""
 
@@ -298,7 +298,7 @@ class ResultOrder:
             await self.wait(math.inf)
 
     def _start(self) -> None:
-        self._iterations_left = _ITERATIONS
+        self._iterations_left = WAKE_ITERATIONS
         if self._waiting and not self._is_counting:
             self._is_counting = True
             asyncio.get_running_loop().call_soon(self._count_down)

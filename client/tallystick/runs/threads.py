@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -170,3 +171,10 @@ def check_outside_run(label: str) -> None:
             warn_once(f"{problem}: this thread is not part of a run. {_REMEDY}")
     elif (processes := sys.modules.get("multiprocessing")) is not None and processes.parent_process() is not None:
         warn_once(f"{problem}: a run does not reach into other processes. Start the process from within a step")
+
+
+def end_of(job: Future[object]) -> asyncio.Future[object]:
+    """Return a future for `asyncio.wait` that ends with a thread's job, and doesn't log that job's error."""
+    ended = asyncio.wrap_future(job)
+    ended.add_done_callback(lambda _: ended.cancelled() or ended.exception())
+    return ended

@@ -16,7 +16,7 @@ import math
 from collections import Counter
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import TallystickError
@@ -27,7 +27,7 @@ from tallystick.runs.notes import CANCELLED, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.runs.threads import POOL_TASK, PoolTask
+from tallystick.runs.threads import POOL_TASK, PoolTask, end_of
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.code import Code
 from tallystick.workflows.progress import Progress
@@ -92,6 +92,8 @@ class Cancellation:
         """The calls that threads are making, each with whether it began before the cancel."""
         self._jobs: dict[str, dict[Future[object], bool]] = {}
         """The same for what async steps have given to executors, by the names of their calls."""
+        self._jobs_left: asyncio.Future[None] = self._loop.create_future()
+        """It is done, and is replaced, whenever the run stops waiting for the jobs of a step."""
         self._threads = scope.run.cancels
         self._threads.on_passed = self._interrupt_waits_soon
         self._retries = stored.retries
@@ -219,7 +221,17 @@ class Cancellation:
         """Return unfinished work that the step with this name has given to a thread, if there is any."""
         return next((job for job in self._jobs.get(name, {}).copy() if not job.done()), None)
 
+    async def wait_for_jobs(self, name: str) -> None:
+        """Wait until that step has no such work, for at most `THREAD_STEPS_S`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(THREAD_STEPS_S):
+                while (job := self.open_job(name)) and not self._suspension.over.done():
+                    news: list[asyncio.Future[Any]] = [end_of(job), self._jobs_left, self._suspension.over]
+                    await asyncio.wait(news, return_when=asyncio.FIRST_COMPLETED)
+
     def _leave_jobs(self, name: str, *, is_meant: bool = False) -> None:
+        self._jobs_left.set_result(None)
+        self._jobs_left = self._loop.create_future()
         if self._jobs.pop(name) and not is_meant:
             logger.warning("run %s no longer waits for a thread that step %s has started", self._stored.id, name)
 

@@ -20,15 +20,13 @@ from tallystick.runs.limit_block import AROUND
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.retry import is_ordinary
-from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.scope import WAKE_ITERATIONS, Scope, outside_runs
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.code import Code, suspended
 from tallystick.workflows.values import Suspended
 
 _PRESSED_S: Final = 0.1
 """How long a run may do nothing but wait if other runs wait for the worker."""
-_WAKE_ITERATIONS: Final = 12
-"""Within so many iterations of the event loop, the end of a task reaches whoever awaits it."""
 _LOOK_AGAIN_S: Final = 2.0
 _HOLD_STEPS_S: Final = 60.0
 """How long the hold of a run waits for its other steps, before it interrupts them."""
@@ -409,9 +407,9 @@ class Suspension:
             self._decided.set()
             self._decided = None
 
-    def _check_idle(self, iterations: int = _WAKE_ITERATIONS) -> None:
+    def _check_idle(self, iterations: int = WAKE_ITERATIONS) -> None:
         """Look twice, since a task seems to wait for a moment longer when the tasks that it awaits have ended."""
-        is_at_work = iterations in (_WAKE_ITERATIONS, 0) and self._is_at_work()
+        is_at_work = iterations in (WAKE_ITERATIONS, 0) and self._is_at_work()
         if iterations and not is_at_work:
             self._idle_timer = self._loop.call_soon(self._check_idle, iterations - 1)
         else:
