@@ -2308,6 +2308,10 @@ class SyncAgent:
         only `agent.ask` take part in the race, and act afterwards. A loser can also be cancelled at a step in a
         `finally` block that it has entered by itself, so put a cleanup that must happen around the race.
 
+        A loser's cleanup continues after a crash, unless it is inside a step. In that case the run gets a warning, as
+        it does if a cancel of the whole race interrupts a cleanup. It also gets one if a loser has finished a step with
+        `effect_key` or `once_per`, and is cancelled before it gets that result, or just as a later step is to begin.
+
         Example:
             name, value = agent.first(reply=reply, reminder=reminder)
 

@@ -59,8 +59,8 @@ def record_received(scope: Scope, received: Received | None) -> None:
 
 def record_effect(scope: Scope) -> None:
     """Record that the calling code makes an effect, perhaps inside a step, so its message must not be handled again."""
-    for each in _CONTESTANTS.get():
-        if each.received and each.scope in scope.chain and not each.is_stopped:
+    for each in contestants_around(scope):
+        if each.received and not each.is_stopped:
             each.received.has_had_effect = True
 
 
@@ -89,6 +89,11 @@ async def take_turn(own: Sequence[Contestant], key: str, ended: Callable[[], Awa
 def contestants_in(scope: Scope) -> tuple[Contestant, ...]:
     """Return the contestants that the calling code belongs to in this scope, from the innermost race outwards."""
     return tuple(each for each in _CONTESTANTS.get() if each.scope is scope)
+
+
+def contestants_around(scope: Scope) -> tuple[Contestant, ...]:
+    """Return those contestants, and also the ones that have called the steps around this scope."""
+    return tuple(each for each in _CONTESTANTS.get() if each.scope in scope.chain)
 
 
 def contestants_of(scope: Scope, task: object) -> tuple[Contestant, ...]:

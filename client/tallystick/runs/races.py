@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias, cast
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
-from tallystick.runs.contestants import Contestant, contestants_in
+from tallystick.runs.contestants import Contestant, contestants_around, contestants_in
 from tallystick.runs.notes import WINNER
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
@@ -77,7 +77,8 @@ class _Race:
         note = self._notes.get(WINNER, key)
         self._winner: str | None = note.value["winner"] if note else None
         self._had_effect: list[str] = note.value.get("had_effect", []) if note else []
-        self._outer = contestants_in(scope)
+        self._outer, self._around = contestants_in(scope), contestants_around(scope)
+        self._control = scope.run.replay.control
         rivals, is_continued = list[Contestant](), has_begun and not note
         self._contestants: dict[str, Contestant] = {}
         for name, coroutine in coroutines.items():
@@ -123,8 +124,15 @@ class _Race:
     def _losers(self) -> list[Contestant]:
         return [each for name, each in self._contestants.items() if name != self._winner]
 
+    def _is_cancel_final(self) -> bool:
+        """Return whether the run or an outer race has cancelled this race, so that no later execution finishes it."""
+        is_lost = any(each.is_stopped for each in self._around)
+        return is_lost or (self._control is not None and self._control.replays_cancel(FIRST))
+
     def _ended(self, name: str, task: asyncio.Task[Any]) -> None:
         if self._caller.cancelling() > self._cancels:
+            if self._is_cancel_final():
+                self._contestants[name].loose_ends.warn_of_second_cancel()
             return  # The whole race is cancelled, and `gather` has passed that on.
         if _ends_execution(task):
             for each in self._contestants.values():
@@ -133,6 +141,7 @@ class _Race:
             self._winner = name
             for each in self._losers():
                 each.loose_ends.warn()
+                each.loose_ends.note_running_steps()
             calls = {
                 name: {key: list(call) for key, call in each.calls.items()} for name, each in self._contestants.items()
             }

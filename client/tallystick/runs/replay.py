@@ -35,7 +35,14 @@ from tallystick._model.log import Operation
 from tallystick.errors import TallystickError
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs import pitfalls
-from tallystick.runs.contestants import Contestant, MadeCall, contestants_in, record_effect, record_new_call
+from tallystick.runs.contestants import (
+    Contestant,
+    MadeCall,
+    contestants_around,
+    contestants_in,
+    record_effect,
+    record_new_call,
+)
 from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
@@ -99,10 +106,11 @@ class Call:
         key: that of its notes. Each wait for one question has its own.
         found, failure: its stored step, and the note of its failure.
         outcome_seq: where an earlier execution of this run stored its outcome; otherwise 0.
-        contestants: those of `Agent.first` that it is made in.
+        contestants, all_contestants: those of `Agent.first` that it is made in, without and with those of outer steps.
         began: its mark in the order of its scope.
         is_kept: a person has given it the name of another call.
         has_paused: its last attempt is known to have failed, and the pause after that is over.
+        has_returned: the function of its step has returned, though the result may not be stored yet.
         has_raised_cancel: in a plain run, its function has raised `CancelledError` though nobody cancelled it.
         to_forget: the notes of the inner calls whose failure ended its last attempt. They hold until the next attempt
             begins or its own failure is stored, so that a kill before that doesn't give it another attempt.
@@ -136,9 +144,11 @@ class Call:
     failure: Note | None = None
     outcome_seq: int = 0
     contestants: tuple[Contestant, ...] = ()
+    all_contestants: tuple[Contestant, ...] = ()
     began: int = 0
     is_kept: bool = False
     has_paused: bool = False
+    has_returned: bool = False
     has_raised_cancel: bool = False
     attempts: int = 0
     to_forget: list[Note] = field(default_factory=list)
@@ -163,6 +173,11 @@ class Call:
     def does_work(self) -> bool:
         """Whether it is a step, a child or a write, as opposed to a wait or a read."""
         return bool(self.step or self.effect or self.once_per is not None or self.label.startswith(CHILD))
+
+    @property
+    def may_clean_up(self) -> bool:
+        """Whether it is a step with code of the program, which may have a cleanup."""
+        return self.step.step.may_clean_up if self.step else self.once_per is not None
 
     @property
     def needs_origin(self) -> bool:
@@ -325,7 +340,9 @@ class Replay:
             scope.failures.call_begins(call.label, call.caller.handling)
             self.warn_if_past_cancel(scope)
             if self.has_races:
-                call.contestants = contestants_in(scope)
+                call.contestants, call.all_contestants = contestants_in(scope), contestants_around(scope)
+                for each in call.all_contestants:
+                    each.loose_ends.call_begins(call, is_cleanup=each.is_stopped)
             for each in call.contestants:
                 await each.call_begins()
             with scope.order.looking():
@@ -389,8 +406,7 @@ class Replay:
 
     def was_interrupted(self, call: Call) -> bool:
         """Return whether an earlier execution has ended within a step that may have a cleanup."""
-        may_clean_up = call.step.step.may_clean_up if call.step else call.once_per is not None
-        stored = self.stored.get(call.name) if may_clean_up else None
+        stored = self.stored.get(call.name) if call.may_clean_up else None
         return stored is not None and not (stored.step and stored.step.ended_seq)
 
     async def end(self, call: Call, error: BaseException | None) -> None:
@@ -434,6 +450,7 @@ class Replay:
         caller = call.caller
         for each in call.contestants:
             each.call_ends(call.key)
+        for each in call.all_contestants:
             each.loose_ends.call_ends(call, error)
         if call.label == ASK and call.key and call.has_lost and isinstance(error, asyncio.CancelledError):
             caller.scope.open_questions[call.digest, caller.made_for] = call.count  # as after a timeout
@@ -570,6 +587,11 @@ class Replay:
         has_state = step.takes_state
         changes: list[Operation] | None = None
 
+        async def function(inner: Scope, filled: Mapping[str, object]) -> JSON:
+            result = await invoke(step_call, inner, filled)
+            call.has_returned = True
+            return result
+
         async def effect(effect_key: str) -> JSON:
             nonlocal changes
             filled: dict[str, object] = {EFFECT_KEY: effect_key} if step.takes_key else {}
@@ -584,7 +606,7 @@ class Replay:
             inner.effect_key = effect_key if step.takes_key or step.once_per else ""
             if not call.effect and step.identified_by is None:
                 inner.on_key_read = partial(self._key_was_read, call)
-            result = await self._call_function(call, inner, lambda: invoke(step_call, inner, filled))
+            result = await self._call_function(call, inner, partial(function, inner, filled))
             if self.reads_key(call.label):
                 await self._store_key_reader(call.label)
             if has_state:
