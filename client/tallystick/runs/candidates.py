@@ -94,10 +94,23 @@ class Candidates:
             found += await self._outside_asked_steps(own, scope)
         return list(filter(self._is_open, found))
 
-    async def unasked_effects(self, scope: Scope) -> list[StoredCall]:
-        """Return those of `unasked` that are effects outside handlers, and may have happened."""
-        unasked = [each for each in await self.unasked(scope) if not each.origin.in_handler]
-        return [each for each in unasked if each.origin.effect and await self.may_have_happened(each)]
+    async def unasked_effects(
+        self, unasked: list[StoredCall], scope: Scope, *, with_unmarked: bool
+    ) -> list[StoredCall]:
+        """Return those unasked calls that are effects outside handlers, and may have happened.
+
+        Args:
+            with_unmarked: the calls that 0.3.0 has stored count too, if their labels are those of effects.
+        """
+        found = [each for each in unasked if each.origin.effect or (with_unmarked and is_unmarked_effect(each))]
+        found = await self._outside_asked_steps(found, scope)
+        return [each for each in found if not self.was_in_handler(each) and await self.may_have_happened(each)]
+
+    def was_in_handler(self, stored: StoredCall) -> bool:
+        """Return whether a call handled an error. One of 0.3.0 counts if it lies between a failure and its retry."""
+        if stored.origin.effect:
+            return bool(stored.origin.in_handler)
+        return any(failed < stored.seq < retried for failed, retried in self._notes.retried_failures)
 
     async def passed_by_loops(self, scope: Scope) -> list[StoredCall]:
         """Return the steps that were unasked when a framework's loop began, and have stayed so."""

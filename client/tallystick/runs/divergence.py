@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
-from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates, is_unmarked_effect
+from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, STEP, call_name, call_parts, stored_label
 from tallystick.runs.log import RunLog, returning
@@ -189,9 +189,9 @@ class Divergence:
 
     async def warn_of_unasked(self, scope: Scope, *, is_cancelled: bool = False) -> None:
         """Warn if the run's function has ended without asking for a stored effect, whatever change has caused it."""
-        effects = await self.candidates.unasked_effects(scope) + await self.candidates.passed_by_loops(scope)
-        if is_cancelled:
-            effects += await self.unmarked_effects(scope)
+        unasked = await self.candidates.unasked(scope)
+        effects = await self.candidates.unasked_effects(unasked, scope, with_unmarked=is_cancelled)
+        effects += await self.candidates.passed_by_loops(scope)
         if left := [each for each in effects if await self.candidates.may_have_happened(each)]:
             warning = (
                 f"a run of agent {self._agent} has ended without asking for its stored call of "
@@ -202,13 +202,6 @@ class Divergence:
             self._notes.add_warning(left[0].id, warning)
         if left or self.mixed_up:
             await self._notes.write()
-
-    async def unmarked_effects(self, scope: Scope) -> list[StoredCall]:
-        """Do the same as `Candidates.unasked_effects` for the calls that 0.3.0 has stored."""
-        found = list(filter(is_unmarked_effect, await self.candidates.unasked(scope)))
-        inner = await self._stored.inside_asked_steps(found, scope)
-        own = [each for each in found if not (each in inner or self._was_in_handler(each))]
-        return [each for each in own if await self.candidates.may_have_happened(each)]
 
     async def _after_other_tasks(self, call: Call, passed: list[StoredCall]) -> list[StoredCall]:
         now_s = asyncio.get_running_loop().time
@@ -241,7 +234,7 @@ class Divergence:
             self._warn(call, passed, problem, _DOUBTED)
             return
         decide, mixed_up = self.decide, await self.mix_ups.before(call)
-        if call.caller.handling is None and all(map(self._was_in_handler, passed)):
+        if call.caller.handling is None and all(map(self.candidates.was_in_handler, passed)):
             problem += (
                 ". The stored call was made while an error was being handled. If it only reported that error or "
                 "cleaned up, this is a different call, which should be made"
@@ -263,15 +256,9 @@ class Divergence:
         """Return whether the run or a step is tried again, and has passed over no call outside handlers so far."""
         if not (self.was_retried or any(each.attempt > 1 for each in scope.chain)):
             return False
-        unasked = await self.candidates.unasked(scope)
-        passed = {each for each in unasked if each.seq <= self._stored.asked_seq and not self._was_in_handler(each)}
+        unasked = [each for each in await self.candidates.unasked(scope) if not self.candidates.was_in_handler(each)]
+        passed = {each for each in unasked if each.seq <= self._stored.asked_seq}
         return not passed if has_origins else passed == await self._stored.inside_asked_steps(passed, scope)
-
-    def _was_in_handler(self, stored: StoredCall) -> bool:
-        """Return whether a call handled an error. One of 0.3.0 counts if it lies between a failure and its retry."""
-        if stored.origin.effect:
-            return bool(stored.origin.in_handler)
-        return any(failed < stored.seq < retried for failed, retried in self._notes.retried_failures)
 
     def _warn(self, call: Call, passed: Sequence[StoredCall], problem: str, key: str) -> None:
         usual = _NOT_HELD if self.is_strict else _USE_STRICT

@@ -66,8 +66,8 @@ class Progress:
             candidates = self._replay.divergence.candidates
             calls = await candidates.unasked(self._scope)
             inner = await self._replay.stored.inside_asked_steps(calls, self._scope)
-            unmarked = await self._replay.divergence.unmarked_effects(self._scope)
-            self._effects = sorted(await candidates.unasked_effects(self._scope) + unmarked, key=_last_seq)
+            effects = await candidates.unasked_effects(calls, self._scope, with_unmarked=True)
+            self._effects = sorted(effects, key=_last_seq)
             self._calls = sorted((each for each in calls if each not in inner), key=_last_seq)
             self.is_loaded = True
 
