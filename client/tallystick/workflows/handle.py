@@ -211,6 +211,11 @@ class RunHandle(Generic[ResultT]):
             run, questions = (await self._store.get(self._agent, self._id, is_brief=True)).run, self._store.questions
             if (held := next(filter(is_hold, run.questions), None)) is None:
                 text = f"run {self._id!r} is {STATUSES[run.status]} and not held, so there is nothing to decide"
+                if not STATUSES[run.status].has_ended and run.status != workflow_pb2.RUN_STATUS_WAITING:
+                    text += (
+                        " now. A held run is replayed after a decision or a cancel, and every five minutes. Wait "
+                        "until `tallystick run show` says that it is held, and then decide. That needs a running worker"
+                    )
                 raise Conflict(text, reason=Reason.RUN_CONFLICT, metadata={"run": self._id})
             answers = cast("dict[str, list[str]]", (await questions.get(self._agent, held)).response_schema)["enum"]
             answer = f"{verb} {call.strip().removeprefix(f'{steps_name(run.token)}:')}" if call else verb

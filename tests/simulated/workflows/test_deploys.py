@@ -600,3 +600,16 @@ async def test_changed_effects_are_compared_with_each_stored_one_only_once(clust
     monkeypatch.setattr(candidates, "_is_alike", lambda *args: compared.append(1) or is_alike(*args))
     await client.agent("a").run(plain)
     assert caplog.text.count("may happen twice") == len(compared) == 20
+
+
+@simulated()
+async def test_a_decision_during_a_replay_is_refused_with_advice(cluster, client):
+    async def body(agent):
+        await asyncio.sleep(10)
+        return await refund(agent)
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        await has_status(run, "running")
+        with pytest.raises(Conflict, match="Wait until `tallystick run show` says that it is held"):
+            await run.resolve("keep")
