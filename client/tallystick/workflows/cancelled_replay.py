@@ -109,7 +109,7 @@ class CancelledReplay:
         if not self._cancellation.is_replaying or call.caller.scope.inside or self._replay.stored.get(call.name):
             return False
         if progress.waits:
-            return call.label not in progress.waits and progress.lacks_wait()
+            return not progress.has_waited_in(call) and progress.lacks_wait()
         may_have_waited = call.label in WAITS or call.is_limited
         return not may_have_waited and progress.lacks_newest_call() and not self._cancellation.may_continue()
 

@@ -19,7 +19,7 @@ from tallystick._model.question_names import id_of_hold
 from tallystick._model.shaped import without_shape
 from tallystick.errors import NotFound, TallystickError
 from tallystick.runs.divergence import Decision
-from tallystick.runs.identity import CHILD
+from tallystick.runs.identity import ASK, CHILD
 from tallystick.runs.notes import HELD, Note
 from tallystick.runs.previews import preview_of
 from tallystick.runs.questions import Question, Questions
@@ -146,32 +146,9 @@ class Hold:
     async def _ask(
         self, question_id: str, call: Call, passed: Sequence[StoredCall], problem: str, now_unix_ms: int
     ) -> None:
-        namespace, agent, branch = self._run.agent
-        options = [] if namespace == "default" else ["--namespace", namespace]
-        command = shlex.join(["tallystick", "run", "resolve", *options, agent, self._stored.id])
-        text = (
-            f"it is held, because in its replay {problem}. Deploy the earlier code again, or use the stored call with "
-            f"`{command} keep`. With `repeat` in place of `keep`, the call is made again"
-        )
-        if self._run.replay.divergence.lost_tasks:
-            text = (
-                f"it is held, because in its retry {problem}. Make the call with `{command} repeat`. With `keep` in "
-                "place of `repeat`, it gets the stored call's result"
-            )
-        if not (keepable := [each for each in passed if await self._can_be_kept(each)]):
-            text = (
-                f"it is held, because in its replay {problem}. The stored call is a child that has no result to keep. "
-                f"Deploy the earlier code again, or run the child from its beginning with `{command} repeat`"
-            )
-        if self._cancellation.is_wanted:
-            keep = f", or use the stored call with `{command} keep`" if keepable else ""
-            text = (
-                f"it is held, because its cancel would stop the replay at a new call of {call.label}, and may skip the "
-                f"cleanup of its stored effects. Deploy the earlier code again{keep}. With `{command} repeat`, the run "
-                "is cancelled at that call, which isn't made"
-            )
-            if problem and not passed:
-                text += f". The replay has raised {problem}"
+        _, agent, branch = self._run.agent
+        keepable = [each for each in passed if await self._can_be_kept(each)]
+        text = f"it is held, because {self._explained(call, passed, problem, can_keep=bool(keepable))}"
         answers: list[JSON] = ["keep", "repeat"] if keepable else ["repeat"]
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
         if len(passed) > 1:
@@ -181,6 +158,35 @@ class Hold:
             answers += [f"repeat {each.short_name}" for each in passed]
         schema: JSON = {"type": "string", "enum": answers}
         await self._people.store(Question(question_id, agent, branch, self._run.name, text, schema, now_unix_ms))
+
+    def _explained(self, call: Call, passed: Sequence[StoredCall], problem: str, *, can_keep: bool) -> str:
+        """Return the reason for a hold, and what a person can do about it."""
+        namespace, agent, _ = self._run.agent
+        options = [] if namespace == "default" else ["--namespace", namespace]
+        command = shlex.join(["tallystick", "run", "resolve", *options, agent, self._stored.id])
+        if self._cancellation.is_wanted:
+            keep = f", or use the stored call with `{command} keep`" if can_keep else ""
+            reworded = ". Choose that if you have only reworded its open question" if call.label == ASK else ""
+            raised = f". The replay has raised {problem}" if problem and not passed else ""
+            return (
+                f"its cancel would stop the replay at a new call of {call.label}, and may skip the cleanup of its "
+                f"stored effects. Deploy the earlier code again{keep}. With `{command} repeat`, the run is cancelled "
+                f"at that call, which isn't made{raised or reworded}"
+            )
+        if not can_keep:
+            return (
+                f"in its replay {problem}. The stored call is a child that has no result to keep. Deploy the earlier "
+                f"code again, or run the child from its beginning with `{command} repeat`"
+            )
+        if self._run.replay.divergence.lost_tasks:
+            return (
+                f"in its retry {problem}. Make the call with `{command} repeat`. With `keep` in place of `repeat`, it "
+                "gets the stored call's result"
+            )
+        return (
+            f"in its replay {problem}. Deploy the earlier code again, or use the stored call with `{command} keep`. "
+            "With `repeat` in place of `keep`, the call is made again"
+        )
 
     async def _can_be_kept(self, stored: StoredCall) -> bool:
         """An unfinished step passes on its effect key. A plain child has none, so it would repeat its effects."""

@@ -1,7 +1,7 @@
 """What is stored about how far a run has come, so that a replay doesn't get its cancel before that point.
 
 Most waits store nothing until they end. So a run that has made an effect notes in which calls it is suspended. The note
-has only their labels, since a reworded question is still the same place.
+has their places. A reworded question has another place, since nothing distinguishes it from one that was added.
 """
 
 from __future__ import annotations
@@ -11,10 +11,14 @@ from functools import cached_property
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.identity import ASK
 from tallystick.runs.notes import BEGUN, FAILURE, WINNER
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
+
+_PLACED_BY_ARGUMENTS: Final = (ASK, "agent.wait_for", "run.result")
+"""Unchanged code repeats the arguments of these waits. Those of a sleep or a step may come from the clock."""
 
 
 class Progress:
@@ -45,20 +49,24 @@ class Progress:
     def note_waits(self) -> None:
         """Remember the calls in which the run is being suspended."""
         if self.open and (self._has_effect or self._replay.notes.get(BEGUN, self._key)):
-            self._replay.notes.replace(BEGUN, self._key, {"waits": [each.label for each in self.open.values()]})
+            self._replay.notes.replace(BEGUN, self._key, {"waits": self._open_places()})
 
     @cached_property
     def waits(self) -> Counter[str]:
-        """The labels of the calls in which the run was suspended, unless it has continued since."""
+        """The labels and places of the calls in which the run was suspended, unless it has continued since."""
         notes = self._replay.notes
         if (note := notes.get(BEGUN, self._key)) is None:
             return Counter()
         seqs = [each.seq for kind in (FAILURE, WINNER) for each in notes.of_kind(kind)]
         return Counter(note.value["waits"] if note.seq > max([self._newest_seq, *seqs]) else ())
 
+    def has_waited_in(self, call: Call) -> bool:
+        """Return whether this is one of those calls."""
+        return _place(call) in self.waits
+
     def lacks_wait(self) -> bool:
         """Return whether the code has yet to come to one of those calls."""
-        return bool(self.waits and self.waits - Counter(each.label for each in self.open.values()))
+        return bool(self.waits and self.waits - Counter(self._open_places()))
 
     async def load(self) -> None:
         """Read the stored calls that the code has not asked for. The methods below find none before that."""
@@ -89,10 +97,17 @@ class Progress:
         stored = self._replay.stored
         return max(map(_last_seq, [*stored.by_name.values(), *stored.lasting.values()]), default=0)
 
+    def _open_places(self) -> list[str]:
+        return [name for each in self.open.values() for name in sorted({each.label, _place(each)})]
+
     def _last_unasked(self, calls: list[StoredCall]) -> StoredCall | None:
         while calls and not calls[-1].is_unasked(self._scope):
             calls.pop()
         return calls[-1] if calls else None
+
+
+def _place(call: Call) -> str:
+    return f"{call.label}:{call.digest}" if call.label in _PLACED_BY_ARGUMENTS else call.label
 
 
 def _last_seq(call: StoredCall) -> int:

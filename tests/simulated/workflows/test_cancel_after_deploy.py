@@ -264,6 +264,10 @@ def added(call):
     return lambda agent: call(agent) if code.prompt == "new" else asyncio.sleep(0)
 
 
+def value_of(name):
+    return lambda agent: agent.wait_for(agent.client.agent("shop"), path=f"/{name}", equals=True)
+
+
 async def waiting_cleanup(agent):
     await agent.receive(timeout_s=1)
     await note("released old")
@@ -276,6 +280,8 @@ async def waiting_cleanup(agent):
         after_the_payment(lambda _: think(code.prompt)),
         after_the_payment(added(lambda _: think("added"))),
         after_the_payment(added(lambda agent: agent.sleep(5))),
+        after_the_payment(added(lambda agent: agent.ask("Sure?")), lambda agent: agent.ask("Ship it?")),
+        after_the_payment(added(value_of("stock")), value_of("paid")),
         failing(waiting_cleanup),
         failing(parallel_cleanup),
     ],
@@ -310,11 +316,14 @@ async def test_such_a_change_is_noticed_after_a_kill(cluster, client):
 
 
 @simulated()
-async def test_a_reworded_question_gets_the_cancel(cluster, client):
+async def test_a_reworded_question_gets_the_cancel_after_a_decision(cluster, client):
     body = after_the_payment(lambda _: think("same"), lambda agent: agent.ask(code.prompt))
     run = await cancelled_after_deploy(client, body)
     async with client.worker(deployed, strict=True):
-        await has_cleaned_up(run)
+        assert "only reworded" in (await is_held(run)).detail
+        await run.resolve("repeat")
+        await has_status(run, "cancelled")
+    assert happened == ["released old"]
 
 
 @simulated()
