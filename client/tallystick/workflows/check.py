@@ -182,7 +182,8 @@ class _DryExecution(Execution):
         parts = self._step_output, self._delays, self._code, self.suspension, self.cancellation
         errors = NewErrors(self._scope, self.cancellation.progress)
         self._replay.control = self._dry = _DryControl(errors, run, store, *parts)
-        self._replay.divergence.decide = None
+        self._replay.divergence.decide = self._note_hold
+        self._why_held = ""
         self._limit_s, self._has_tried_write = checker.limit_s, False
         awaits = (
             run.wants_message or run.questions or run.awaited or run.conditions or run.due_unix_ms > found.now_unix_ms
@@ -215,11 +216,15 @@ class _DryExecution(Execution):
             self.suspension.mark_over(unwinds=True)
             await asyncio.wait([code], timeout=_UNWIND_S)
             code.cancel()
-        problem = problem or await self._hidden_error(code)
+        problem = self._why_held or problem or await self._hidden_error(code)
         repeated = tuple(each.short_name for each in await self._unasked_effects())
         return replace(
             result, new_call=await self._new_call(or_wait=bool(repeated)), may_repeat=repeated, problem=problem
         )
+
+    async def _note_hold(self, _call: Call, _passed: Sequence[StoredCall], problem: str) -> None:
+        if self._replay.divergence.is_strict and not self.cancellation.is_delivered:
+            self._why_held = f"it would be held, because in its replay {problem}"
 
     async def _forget(self, names: Collection[str]) -> None:
         self._replay.notes.drop(self._replay.notes.named(names))

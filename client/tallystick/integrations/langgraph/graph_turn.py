@@ -263,11 +263,14 @@ class _Turn:
         if note := replay.notes.get(BEGUN, key := digest_of(["renamed", self._name, self._graph.get_name()])):
             return bool(note.value["keeps"])
         stored = replay.stored.get(first_call_name("graph.begin", 0, *self._home))
-        if stored and (decide := replay.divergence.decide) and not self._execution.cancellation.is_wanted:
-            problem = f"it runs the graph {self._graph.get_name()!r} in a turn that the graph {old_name!r} has begun"
-            call = Call(scope.caller(), stored.label, "", name=key)
+        if stored and replay.divergence.is_strict and (decide := replay.divergence.decide):
+            label, cancellation = f"the graph {self._graph.get_name()!r}", self._execution.cancellation
+            problem = f"it runs {label} in a turn that the graph {old_name!r} has begun"
+            call = Call(scope.caller(), label, "", name=key, key=key)
             with self._execution.suspension.calling(scope), outside_runs():
-                if decision := await decide(call, [stored], problem):
+                if cancellation.early and not cancellation.early.may_hold:  # After `repeat`, the cancel comes here.
+                    await cancellation.hold(call)
+                elif decision := await decide(call, [stored], problem):
                     replay.notes.add(BEGUN, key, {"keeps": decision.keeps})
                     await replay.notes.write()
                     return decision.keeps
