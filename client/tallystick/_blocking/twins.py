@@ -3919,7 +3919,8 @@ class SyncRunHandle(Generic[ResultT]):
 
         Raises:
             Conflict: `RUN_CONFLICT`, the run isn't held.
-            Invalid: The decision is unknown, or `call` doesn't name one of the stored calls that fit.
+            Invalid: The decision is unknown, or `call` doesn't name one of the stored calls that fit. A call doesn't
+                fit "keep" if its agent or graph was run with both another key and another input.
         """
         self._portal.run(self._inner.resolve(decision, call=call))
 

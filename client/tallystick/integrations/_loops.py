@@ -180,6 +180,8 @@ class Loop:
     """Takes what the loop was given beside its prompt. It raises `Invalid` if both were stored for another loop."""
     end: LoopEnd | None = None
     options: LoopOptions | None = None
+    input_digest: str = ""
+    """Is stored in the origins of its calls, so that `keep` can't give a call the result of a different turn."""
     _replies: list[str] = field(default_factory=list)
     _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
     """By their names, the label and the result of the last model call and of each call since."""
@@ -256,6 +258,7 @@ class Loop:
             retry=retry,
             is_tool=is_tool,
             is_effect=is_effect,
+            loop_input=self.input_digest,
             only_asks=only_asks,
             may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
         )
@@ -391,6 +394,7 @@ def open_loop(
     *,
     task: object = None,
     prompt: object = None,
+    context: object = None,
     kind: str = "",
     options: LoopOptions | None = None,
 ) -> Iterator[Loop]:
@@ -399,6 +403,7 @@ def open_loop(
     Args:
         how: shows in errors how the adapter takes a key.
         task: the one that runs the agent. With it, loops without a key must keep to one task and to their order.
+        prompt, context: its input. The context is what its tools get, such as dependencies.
         kind: identifies the loop instead of its name, so that all agents of this kind are counted together.
         options: those that its subagents inherit.
 
@@ -438,7 +443,8 @@ def open_loop(
     check_order("prompt")
     own_end = LoopEnd(scope)
     end = next((each.end for each in around if each.scope is scope), own_end)  # A guardrail's loop ends with its agent.
-    loop = Loop(name, [kind, key, count], scope, partial(check_order, "details"), end, options)
+    input_digest = digest_of([repr(prompt), repr(outline(context))])
+    loop = Loop(name, [kind, key, count], scope, partial(check_order, "details"), end, options, input_digest)
     note_durable_loop()
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))

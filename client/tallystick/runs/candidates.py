@@ -204,7 +204,7 @@ def _is_alike(origin: Origin, call: Call) -> bool:
     if call.identified_by and origin.identified_by == call.identified_by:
         # It wasn't found if the step around it has changed, or the name of the agent whose tool it is.
         is_moved = origin.outer != Origin.of(call.cause).outer or origin.effect != call.effect
-        if origin.identity == call.identity:
+        if origin.has_identity(call.identity):
             return is_moved
         return call.effect != STEP and origin.effect == call.effect  # The agent's loop may have got another key.
     return origin.effect in ("", call.effect)

@@ -305,7 +305,7 @@ def _difference(call: Call, stored: StoredCall) -> str:
         return ", whose identified_by has changed since its stored call"
     if call.identified_by and stored.origin.effect != call.effect:
         return " for an agent of another name than before"
-    if call.identified_by and call.effect != STEP and stored.origin.identity != call.identity:
+    if call.identified_by and call.effect != STEP and not stored.origin.has_identity(call.identity):
         return _OTHER_KEY
     if call.identified_by or call_parts(stored.name)[1] == call.digest:
         return " at another place than it did before"

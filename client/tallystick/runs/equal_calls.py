@@ -37,7 +37,8 @@ class Origin:
         run_module: the same for the run's function.
         within: the steps of other functions for which `done()` had said no before, as `FUNCTION:STEP,...` in digests.
         outer: digests of the names of the steps that it was made in, with commas between them.
-        effect, identified_by, identity, given: as in `Call`.
+        effect, identified_by, identity, given: as in `Call`. Each call of a framework's loop has the identity
+            `KEY/INPUT`, with the digests of that loop's key and count, and of its input.
         outer_done: for an effect inside a step that follows a "no" of `done()`, that step's `MADE_FOR/SITE/WITHIN`.
         classes, run_classes: the classes in the arguments of the step and of a plain run; see `identity.classes_in`.
         in_handler: "1" for an effect that was made while an exception was being handled.
@@ -96,6 +97,15 @@ class Origin:
         """Return whether this call was made in the block of another item of an outer `done()`."""
         own, other = (dict(each.split(":") for each in text.split(",") if each) for text in (self.within, within))
         return any(own.get(function, step) != step for function, step in other.items())
+
+    def has_identity(self, identity: str) -> bool:
+        """Return whether this call has an identity. The input of a loop may differ."""
+        return self.identity.partition("/")[0] == identity.partition("/")[0]
+
+    def is_of_other_turn(self, identity: str) -> bool:
+        """Return whether this call was made in a loop with both another key and another input."""
+        own, other = self.identity.partition("/")[2], identity.partition("/")[2]
+        return bool(own and other) and own != other and not self.has_identity(identity)
 
     def is_in_same_code(self, site: str) -> bool:
         """Return whether both places are known, and are in one function that has not changed."""

@@ -217,9 +217,12 @@ class Run:
             call.effect, call.identified_by, call.identity = STEP, digest_of([*step.identified_by]), digest_of(identity)
             call.given = step_call.digest
         elif step.identified_by == IN_LOOP:
-            if step.is_tool or step.is_effect:
+            is_effect = step.is_tool or step.is_effect
+            if is_effect or step.loop_input:
                 agent, *key_and_count = cast("list[JSON]", identity["loop"])
-                call.effect, call.identified_by, call.identity = digest_of(agent), "loop", digest_of(key_and_count)
+                call.identity = f"{digest_of(key_and_count)}/{step.loop_input}"
+                if is_effect:
+                    call.effect, call.identified_by = digest_of(agent), "loop"
         elif step.identified_by:
             call.given = digest_of(step.as_json(step_call.arguments, None))
         if step.name is None:

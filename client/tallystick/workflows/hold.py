@@ -19,7 +19,7 @@ from tallystick._model.question_names import id_of_hold
 from tallystick._model.shaped import without_shape
 from tallystick.errors import NotFound, TallystickError
 from tallystick.runs.divergence import Decision
-from tallystick.runs.identity import ASK, CHILD
+from tallystick.runs.identity import ASK, CHILD, LIMIT
 from tallystick.runs.notes import HELD, Note
 from tallystick.runs.previews import preview_of
 from tallystick.runs.questions import Question, Questions
@@ -112,6 +112,8 @@ class Hold:
         is_meant = call.name == held["new"] or (is_alone and not held["has_others"] and list(choices) == held["stored"])
         if not is_meant or (stored := choices.get(chosen or held["stored"][0])) is None:
             return None
+        if verb == "keep" and stored.origin.is_of_other_turn(call.identity):
+            return None  # The code has changed since the decision.
         self._answer = ""
         self._notes.withdraw([self._earlier])
         return Decision(stored, keeps=verb == "keep")
@@ -125,7 +127,8 @@ class Hold:
             passed = await divergence.candidates.of(call) or passed
             names = [each.short_name for each in passed]
             note = self._earlier
-            about = {"stored": names, "is_cancelled": knows_cancel}
+            can_keep = [await self._can_keep(call, each) for each in passed]
+            about = {"stored": names, "can_keep": can_keep, "is_cancelled": knows_cancel}
             if note is not None and self._is_unanswered and about.items() <= note.value.items():
                 self._earlier = None  # Its question stays.
             else:
@@ -147,7 +150,7 @@ class Hold:
         self, question_id: str, call: Call, passed: Sequence[StoredCall], problem: str, now_unix_ms: int
     ) -> None:
         _, agent, branch = self._run.agent
-        keepable = [each for each in passed if await self._can_be_kept(each)]
+        keepable = [each for each in passed if await self._can_keep(call, each)]
         text = f"it is held, because {self._explained(call, passed, problem, can_keep=bool(keepable))}"
         answers: list[JSON] = ["keep", "repeat"] if keepable else ["repeat"]
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
@@ -173,6 +176,11 @@ class Hold:
                 f"stored effects. Deploy the earlier code again{keep}. With `{command} repeat`, the run is cancelled "
                 f"at that call, which isn't made{raised or reworded}"
             )
+        if not can_keep and not call.label.startswith(CHILD):
+            return (
+                f"in its replay {problem}. The stored call can't be kept, since its turn had another key and another "
+                f"input. Deploy the earlier code again, or make the new call with `{command} repeat`"
+            )
         if not can_keep:
             return (
                 f"in its replay {problem}. The stored call is a child that has no result to keep. Deploy the earlier "
@@ -183,15 +191,17 @@ class Hold:
                 f"in its retry {problem}. Make the call with `{command} repeat`. With `keep` in place of `repeat`, it "
                 "gets the stored call's result"
             )
+        if any(each.label == LIMIT for each in self._cancellation.progress.open.values()):
+            problem += ". Another task waits at agent.limit. If the stored call belongs to that task, don't keep it"
         return (
             f"in its replay {problem}. Deploy the earlier code again, or use the stored call with `{command} keep`. "
             "With `repeat` in place of `keep`, the call is made again"
         )
 
-    async def _can_be_kept(self, stored: StoredCall) -> bool:
+    async def _can_keep(self, call: Call, stored: StoredCall) -> bool:
         """An unfinished step passes on its effect key. A plain child has none, so it would repeat its effects."""
         if not stored.label.startswith(CHILD):
-            return True
+            return not stored.origin.is_of_other_turn(call.identity)
         found = await self._run.replay.log.find(stored.name)
         return found is not None and found.is_completed
 

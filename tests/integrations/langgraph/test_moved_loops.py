@@ -1,5 +1,7 @@
 """A loop that gets another key, or moves into a step, doesn't pay again unnoticed."""
 
+import asyncio
+
 import pytest
 
 import tallystick
@@ -86,5 +88,87 @@ def test_a_kept_graph_continues_its_turn_with_its_answer(new, key):
             assert await run.result(timeout_s=120) == ["red"]
         assert not (await run.info()).warnings
         assert [*world.bank.values()] == [1, 9]
+
+    simulate(scenario)
+
+
+ONE = tallystick.Limit("one-ticket", concurrency=1)
+
+
+@tallystick.workflow(strict=True)
+async def tickets(agent, kind, given_as):
+    async def handle(key, ticket):
+        prompt, context = (ticket, None) if given_as == "prompt" else ("Go", {"ticket": ticket})
+
+        async def deposit(_state=None):
+            world.bank[len(world.bank)] = ticket
+            return {"log": [ticket]}
+
+        async with agent.limit(ONE):
+            if kind == "graph":
+                graph = path("deposit", deposit=deposit)
+                state = await run_graph(agent, graph, {"log": [prompt]}, context=context, key=key)
+            else:
+                with open_loop("bot", key, prompt=prompt, context=context) as loop:
+                    state = await loop.call("tool/pay", [1, 0], deposit, ONE_ATTEMPT, is_tool=True)
+                    loop.unsaved.withdraw()
+            await agent.sleep(60)
+        return state["log"][-1]
+
+    return await asyncio.gather(*(handle(*each) for each in code))
+
+
+@pytest.mark.parametrize("kind", ["graph", "bot"])
+@pytest.mark.parametrize("given_as", ["prompt", "context"])
+@pytest.mark.parametrize("decision", ["repeat", "keep"])
+def test_a_turn_cannot_keep_the_call_of_a_different_turn(kind, given_as, decision, monkeypatch):
+    monkeypatch.setattr("tallystick.workflows.hold.HOLD_S", 10)
+    code[:] = ("a", 1), ("b", 2)
+
+    async def scenario(_cluster, client):
+        async with client.worker(tickets):
+            await has_status(run := await client.agent("ann").start(tickets, kind, given_as), "waiting")
+            code.reverse()
+            detail = (await is_held(run)).detail
+            with pytest.raises(tallystick.Invalid, match="no stored call fits"):
+                await run.resolve("keep")
+            assert "another key and another input" in detail
+            if decision == "keep":  # Now only a key has changed.
+                code[:] = ("c", 1), ("b", 2)
+                await asyncio.sleep(15)
+                await is_held(run)
+            await run.resolve(decision)
+            assert await run.result(timeout_s=200) == [ticket for _, ticket in code]
+        assert ([*world.bank.values()], (await run.info()).warnings) == ([1, 2], ())
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("nodes", [["pay"], ["pay", "review"]])
+@pytest.mark.parametrize("decision", ["keep", "repeat"])
+def test_a_renamed_graph_holds_a_cancelled_run(nodes, decision):
+    code[:] = ["old"]
+
+    @tallystick.workflow(name="cancelled-graph", strict=True)
+    async def job(agent, nodes):
+        try:
+            await run_graph(agent, path(*nodes).copy({"name": code[0]}), {"log": []})
+            await agent.receive()
+        finally:
+            await charge(1)
+
+    async def scenario(_cluster, client):
+        async with client.worker(job):
+            await has_status(run := await client.agent("ann").start(job, nodes), "waiting")
+            code[:] = ["new"]
+            before = await client.check_runs(job)
+            await run.cancel()
+            assert "the graph 'new'" in (await is_held(run)).detail
+            for each in before + await client.check_runs(job):
+                assert each.problem.startswith("it would be held")
+            await run.resolve(decision)
+            await has_status(run, "cancelled")
+        assert [*world.bank.values()] == [9, 1]
+        assert ["cleanup was skipped" in each for each in (await run.info()).warnings] == [True] * (decision != "keep")
 
     simulate(scenario)

@@ -106,5 +106,6 @@ async def test_a_check_reports_a_turn_that_a_deploy_puts_behind_a_full_limit(clu
         if not is_safe:
             await is_held(run)
             assert "this is a different call, which should be made" in (await run.info()).detail
+            assert "Another task waits at agent.limit" in (await run.info()).detail
             await run.resolve("repeat")
         await run.result(timeout_s=60)

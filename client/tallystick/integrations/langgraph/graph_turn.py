@@ -152,7 +152,9 @@ async def run_graph(
     options = LoopOptions(model_calls, tool_calls, price).inheriting()
     task, prompt = asyncio.current_task(), content_digest(input)
     # Under its own name, a renamed graph would begin its turn again.
-    with open_loop(graph.get_name(), key, task=task, prompt=prompt, kind="LangGraph", options=options) as loop:
+    with open_loop(
+        graph.get_name(), key, task=task, prompt=prompt, context=context, kind="LangGraph", options=options
+    ) as loop:
         loop.check_order([thread_id, sorted(graph.nodes), outline(context)])
         if is_subagent and chosen is None:
             thread_id = f"{agent.name}/{digest_of([scope.run.effect_seed, scope.run.name, scope.inside, loop.id])}"
@@ -269,7 +271,11 @@ class _Turn:
             call = Call(scope.caller(), label, "", name=key, key=key)
             with self._execution.suspension.calling(scope), outside_runs():
                 if cancellation.early and not cancellation.early.may_hold:  # After `repeat`, the cancel comes here.
-                    await cancellation.hold(call)
+                    cancellation.call_begins(call)
+                    try:
+                        await cancellation.hold(call)
+                    finally:
+                        cancellation.call_ends(call, None)
                 elif decision := await decide(call, [stored], problem):
                     replay.notes.add(BEGUN, key, {"keeps": decision.keeps})
                     await replay.notes.write()

@@ -154,10 +154,11 @@ def _durable(
     if not isinstance(runner := get_default_agent_runner(), _SubagentRunner):
         set_default_agent_runner(_SubagentRunner(runner))
     steps, task = steps.inheriting(), asyncio.current_task()
-    with open_loop(agent.name, key, "run_agent(..., key=...)", task=task, prompt=prompt, options=steps) as loop:
+    how, context = "run_agent(..., key=...)", options.get("context")
+    with open_loop(agent.name, key, how, task=task, prompt=prompt, context=context, options=steps) as loop:
         session_id, model = getattr(options.get("session"), "session_id", None), config.model or agent.model
         details = [agent.instructions, getattr(model, "model", model), session_id, options.get("conversation_id")]
-        loop.check_order([outline(details), outline(options.get("context"))])
+        loop.check_order([outline(details), outline(context)])
         copies = DurableCopies(loop, steps, around := _AROUND.get())
         copies.has_guardrails = bool(config.input_guardrails or config.output_guardrails)
         copies.has_hooks, copies.usage = bool(options.get("hooks")), getattr(options.get("context"), "usage", None)

@@ -181,7 +181,9 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             return await super().wrap_run(ctx, handler=handler)
         around, key = _RUNNING.get(), (ctx.metadata or {}).get(_KEY)
         how, options = f'metadata={{"{_KEY}": ...}}', self._loop_options.inheriting()
-        with open_loop(self.name, key, how, task=_CALLER.get(), prompt=ctx.prompt, options=options) as loop:
+        with open_loop(
+            self.name, key, how, task=_CALLER.get(), prompt=ctx.prompt, context=ctx.deps, options=options
+        ) as loop:
             _RUNNING.set(running := _AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
             counted = RunUsage(requests=ctx.usage.requests)
             try:
