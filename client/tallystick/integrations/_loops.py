@@ -182,6 +182,8 @@ class Loop:
     options: LoopOptions | None = None
     input_digest: str = ""
     """Is stored in the origins of its calls, so that `keep` can't give a call the result of a different turn."""
+    is_subagent: bool = False
+    """It runs within another loop of the same run."""
     _replies: list[str] = field(default_factory=list)
     _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
     """By their names, the label and the result of the last model call and of each call since."""
@@ -444,7 +446,10 @@ def open_loop(
     own_end = LoopEnd(scope)
     end = next((each.end for each in around if each.scope is scope), own_end)  # A guardrail's loop ends with its agent.
     input_digest = digest_of([repr(prompt), repr(outline(context))])
-    loop = Loop(name, [kind, key, count], scope, partial(check_order, "details"), end, options, input_digest)
+    is_subagent = any(each.scope in scope.chain for each in around)
+    loop = Loop(
+        name, [kind, key, count], scope, partial(check_order, "details"), end, options, input_digest, is_subagent
+    )
     note_durable_loop()
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))

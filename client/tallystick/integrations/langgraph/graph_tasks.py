@@ -42,7 +42,7 @@ from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, due_nodes, skips_node
-from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
+from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.notes import BEGUN, Note
@@ -162,6 +162,8 @@ class GraphTasks(BaseCallbackHandler):
         options: LoopOptions,
         timed_out: set[tuple[str, int]],
         on_finished: Callable[[str, str], Coroutine[Any, Any, None]],
+        *,
+        is_subagent: bool,
     ) -> None:
         self._on_finished = on_finished
         """Gets the ids of the task and the call, if a tool finishes on its thread after the run's cancel or end."""
@@ -182,7 +184,7 @@ class GraphTasks(BaseCallbackHandler):
         """By the `ns` of a subgraph that continues, its checkpoint and its caller, until its due nodes have run."""
         self._continued: dict[UUID, str] = {}
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
-        self._root.is_silent = len(FRAMEWORK_LOOPS.get()) > 1  # A subagent writes for another model.
+        self._root.is_silent = is_subagent  # A subagent writes for another model.
         self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
         self._parts: dict[object, Part] = {}
         """The part that each of LangChain's runs belongs to, and the part of each task by its `ns`."""

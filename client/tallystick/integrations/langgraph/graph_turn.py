@@ -69,7 +69,7 @@ from tallystick.integrations.langgraph.graph_tasks import (
 )
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
-from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
+from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import once_name
 from tallystick.runs.log import returning
 from tallystick.runs.notes import BEGUN, KEPT
@@ -148,7 +148,6 @@ async def run_graph(
     chosen = merge_configs(graph.config, config).get("configurable", {}).get("thread_id")
     default = agent.name if key is None else f"{agent.name}/{key}"
     thread_id = default if chosen is None else str(chosen)
-    is_subagent = any(each.scope in scope.chain for each in cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get()))
     options = LoopOptions(model_calls, tool_calls, price).inheriting()
     task, prompt = asyncio.current_task(), content_digest(input)
     # Under its own name, a renamed graph would begin its turn again.
@@ -156,7 +155,7 @@ async def run_graph(
         graph.get_name(), key, task=task, prompt=prompt, context=context, kind="LangGraph", options=options
     ) as loop:
         loop.check_order([thread_id, sorted(graph.nodes), outline(context)])
-        if is_subagent and chosen is None:
+        if loop.is_subagent and chosen is None:
             thread_id = f"{agent.name}/{digest_of([scope.run.effect_seed, scope.run.name, scope.inside, loop.id])}"
         return await _Turn(scope, loop, graph, saver, options, config, context).run(thread_id, input)
 
@@ -344,7 +343,9 @@ class _Turn:
                 unused = {each[0]["key"]: each for of_task in answers.values() for each in of_task}
             resume: Any = Command(resume={key.partition(":")[0]: unused.pop(key)[1] for key in due}) if due else None
             value = resume if await self._has_begun() else await self._with_tool_results(given)
-            tasks = GraphTasks(scope, self._name, self._options, timed_out, self._note_finished)
+            tasks = GraphTasks(
+                scope, self._name, self._options, timed_out, self._note_finished, is_subagent=self._loop.is_subagent
+            )
             needed = {each["task"]: each for each, answer in reversed(unused.values()) if self._is_needed(each, answer)}
             for task, each in needed.items():
                 tasks.answers.expect_interrupt(task, each["calls_before"])
