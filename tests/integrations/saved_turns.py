@@ -14,6 +14,12 @@ from tests.simulated.workflows.harness import has_status
 from tests.wait import until
 
 
+@tallystick.workflow
+async def holding(agent):
+    async with agent.limit(ONE):
+        await agent.receive()
+
+
 @pytest.mark.slow
 class SavedTurns:
     """Further tests for a `DurableScenario` whose adapter saves a turn at its end."""
@@ -47,11 +53,6 @@ class SavedTurns:
             begun.append(amount)
             await asyncio.Event().wait()
 
-        @tallystick.workflow
-        async def holding(agent):
-            async with agent.limit(ONE):
-                await agent.receive()
-
         async def scenario(_cluster, client):
             async with client.worker(replayed, holding, grace_s=0):
                 if not has_begun:
@@ -64,6 +65,25 @@ class SavedTurns:
             assert told in (await self.conversation(client, "ann"))[-1].text
 
         PROGRAM["body"] = lambda agent: self.saved_turn(agent, "fail", pay, tool_calls={"limit": ONE})
+        simulate(scenario)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("has_begun", "told"), [(False, "not been made"), (True, "may or may not")])
+    def test_a_replay_knows_whether_an_approved_call_has_had_its_permit(self, has_begun, told, monkeypatch):
+        async def scenario(cluster, client):
+            async with client.worker(replayed, holding, grace_s=0):
+                await has_status(run := await client.agent("ann").start(replayed), "waiting")
+                if not has_begun:
+                    await has_status(await client.agent("bob").start(holding), "waiting")
+                await client.answer((await anext(client.questions())).id, value=True)
+                await (until(lambda: world.bank) if has_begun else cluster.sleep(30))
+            await run.cancel()
+            async with client.worker(replayed):
+                await has_status(run, "cancelled")
+            assert told in (await self.conversation(client, "ann"))[-1].text
+
+        monkeypatch.setitem(SCRIPTS, "go", [[("refund", 5)]])
+        PROGRAM["body"] = lambda agent: self.saved_turn(agent, "go", tool_calls={"limit": ONE})
         simulate(scenario)
 
     def test_the_conversation_does_not_deny_a_call_that_a_retry_has_made(self):

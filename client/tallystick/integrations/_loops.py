@@ -327,11 +327,14 @@ class Loop:
         asked = self._stored(f"approval/{tool}", place)
         return bool(asked and asked.step and not asked.step.is_completed)
 
-    async def approve(self, place: JSON, tool: str, arguments: JSON, *, is_blocked: bool = False) -> bool:
+    async def approve(
+        self, place: JSON, tool: str, arguments: JSON, *, is_blocked: bool = False, is_hosted: bool = False
+    ) -> bool:
         """Ask a person whether a tool may be called. The step around the question ties its answer to this place.
 
         Args:
             is_blocked: no earlier execution can have made the call, even if it had this approval.
+            is_hosted: the model's provider makes the call, so it has no step.
         """
 
         async def ask() -> object:
@@ -346,7 +349,8 @@ class Loop:
             return False
         asked = self._stored(f"approval/{tool}", place)
         was_answered = bool(asked and asked.step and asked.step.is_completed)
-        self._note_start(f"tool/{tool}", place, may_have_run=was_answered and not is_blocked)
+        stores_begin = bool(self.options and self.options.tool.limit) and not is_hosted
+        self._note_start(f"tool/{tool}", place, may_have_run=was_answered and not (is_blocked or stores_begin))
         return await self.call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True) is True
 
 

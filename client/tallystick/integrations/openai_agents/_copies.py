@@ -331,7 +331,7 @@ class DurableCopies:
 
     async def _approve_hosted(self, request: agents.MCPToolApprovalRequest) -> agents.MCPToolApprovalFunctionResult:
         call = request.data
-        is_approved = await self.loop.approve(self._places[call.id], call.name, _parsed(call.arguments))
+        is_approved = await self.loop.approve(self._places[call.id], call.name, _parsed(call.arguments), is_hosted=True)
         self._hosted_answers[call.id] = is_approved
         return {"approve": is_approved}
 
