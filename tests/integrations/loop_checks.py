@@ -2,14 +2,17 @@
 
 import asyncio
 import threading
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import count
+from unittest.mock import patch
 
 import pytest
 
 import tallystick
 from tallystick._model.digests import digest_of
 from tallystick.runs.identity import STEP_LABELS
+from tallystick.runs.questions import Questions
+from tallystick.workflows.waits import Waits
 from tests.integrations.durable_scenario import pay as pay_now
 from tests.integrations.durable_scenario import shown_output, simulate, world
 from tests.integrations.subagent_limits import ONE, SubagentLimits
@@ -17,7 +20,7 @@ from tests.simulated.workflows.harness import has_status, killed_afterwards
 from tests.wait import WITHIN_S, until
 
 PROGRAM = {}
-ENDINGS = ["answer", "cancel", "cancel at once", "cut", "cut before it asks"]
+ENDINGS = ["answer", "cancel", "cancel at once", "cut", "cut before it asks", "cut while it asks"]
 
 
 @tallystick.workflow(strict=True)
@@ -66,7 +69,8 @@ def execute(body, answers=(), deploy=lambda: None, retries=0):
 async def check_blocking_tool(endpoints, namespace, call, ending):
     """Let `call(agent, tool)` run a plain function that asks. It needs real nodes, since it runs on a thread."""
     if ending.startswith("cut"):
-        await _check_cut_tool(endpoints, namespace, call, has_asked=ending == "cut")
+        with _slow_asking() if ending == "cut while it asks" else nullcontext():
+            await _check_cut_tool(endpoints, namespace, call, has_asked=ending != "cut before it asks")
         return
     answers, left = [], []
 
@@ -97,6 +101,25 @@ async def check_blocking_tool(endpoints, namespace, call, ending):
         await until(lambda: left, "the thread has left the tool")
         assert answers == ([False] if ending == "answer" else [])
         assert await client.agent("ann").get_state() == {"asked": 1}
+
+
+@contextmanager
+def _slow_asking():
+    """Delay the reply to the write of a question until the workflow has begun to wait for a message."""
+    ask, take_message, is_receiving = Questions.ask, Waits._take_message, asyncio.Event()
+
+    async def ask_slowly(*arguments):
+        try:
+            return await ask(*arguments)
+        finally:
+            await asyncio.wait_for(is_receiving.wait(), WITHIN_S)
+
+    async def receive(*arguments):
+        is_receiving.set()
+        return await take_message(*arguments)
+
+    with patch.object(Questions, "ask", ask_slowly), patch.object(Waits, "_take_message", receive):
+        yield
 
 
 async def _check_cut_tool(endpoints, namespace, call, *, has_asked):

@@ -14,7 +14,7 @@ from functools import cached_property
 from weakref import WeakKeyDictionary, WeakSet
 
 from tallystick._model.digests import digest_of
-from tallystick.errors import NotFound
+from tallystick.errors import NotFound, TallystickError
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.loose_ends import warn_of_unused_answer
 from tallystick.runs.notes import ASKED, BEGUN, WINNER, Note
@@ -68,7 +68,7 @@ class CutWaits:
 
     def check_may_wait(self, call: Call | None) -> None:
         """Raise `Cancelled` in a thread that has outlived its step."""
-        if any(each in self._left for each in _around_thread(call)):
+        if self._has_outlived_step(call):
             raise Cancelled
 
     @asynccontextmanager
@@ -96,6 +96,9 @@ class CutWaits:
             yield
         finally:
             self._awaited[question_id] -= 1
+            if self._has_outlived_step(call) and not self._suspension.over.done():
+                with suppress(TallystickError):  # The run's next new call tries again.
+                    await self.withdraw_questions()  # The run may have passed over it while it was being stored.
 
     async def withdraw_questions(self) -> None:
         """Withdraw the unanswered questions of the calls that were cut off."""
@@ -107,6 +110,9 @@ class CutWaits:
     @cached_property
     def _questions(self) -> dict[str, Note]:
         return {note.value["awaits"]: note for note in self._notes.of_kind(BEGUN) if "awaits" in note.value}
+
+    def _has_outlived_step(self, call: Call | None) -> bool:
+        return any(each in self._left for each in _around_thread(call))
 
     def _note(self, question_id: str, **fields: object) -> None:
         old = self._questions.get(question_id)
