@@ -167,7 +167,9 @@ class Execution:
         submit = blocking.submit if blocking else None
         self.run: Final = Run(self.agent, self._replay, asking, submit, workflow=workflow.name, execution=self)
         self._scope, self._code = Scope(self.run), Code(self.run, is_blocking=blocking is not None)
-        self.suspension: Final = Suspension(stored, self._code, lease, WAITING_S, self._store_suspension, on_change)
+        self.suspension: Final = Suspension(
+            stored, self._code, lease, self._replay.notes, WAITING_S, self._store_suspension, on_change
+        )
         self.suspension.over.add_done_callback(lambda _: self.gate.open())
         self.cancellation: Final = Cancellation(stored, self._scope, self._code, self.suspension)
         self._output = Output(writer, stored, self.abandon, self.cancel)

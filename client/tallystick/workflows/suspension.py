@@ -13,10 +13,12 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
+from tallystick._model.digests import digest_of
 from tallystick.errors import Reason, StaleOwner, TallystickError, Unavailable, Undecided
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.limit_block import AROUND
+from tallystick.runs.notes import Notes
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.retry import is_ordinary
@@ -92,6 +94,7 @@ class Suspension:
         stored: workflow_pb2.RunInfo,
         code: Code,
         lease: ClaimedLease,
+        notes: Notes,
         patience_s: float,
         store: Callable[[workflow_pb2.SuspendRunRequest], Awaitable[None]],
         on_change: Callable[[], None],
@@ -108,7 +111,7 @@ class Suspension:
         self.patience_at_limits: Callable[[float], float | None] | None = None
         self.after_replay: Callable[[], None] | None = None
         self.suspending: asyncio.Task[None] | None = None
-        self._stored, self._code, self._lease = stored, code, lease
+        self._stored, self._code, self._lease, self._notes = stored, code, lease, notes
         self._patience_s, self._store, self._on_change = patience_s, store, on_change
         self._held = 0
         self._queued = 0
@@ -123,6 +126,7 @@ class Suspension:
         """The scopes around the calls at which the run is held."""
         self._steps_changed: asyncio.Event | None = None
         self._awake_looks = 0
+        self._storing_warning: asyncio.Task[None] | None = None
         self._idle_timer: asyncio.Handle | None = None
         self._decided: asyncio.Event | None = None
         """Exists while the idle timer is due at once."""
@@ -449,13 +453,24 @@ class Suspension:
                 "its worker, and a later execution doesn't remember the timeout. Use timeout_s instead"
             )
         elif self._awake_looks == _AWAKE_LOOKS and self._code.survey().is_any_at_work():
-            warn_once(
-                f"workflow {self._stored.workflow} keeps its worker during a long wait, since one of its tasks or "
-                "threads is busy outside a step or waits in an anyio task group. Put slow work into steps, use "
-                "agent.sleep for timers, and use asyncio.TaskGroup around long waits"
-            )
+            with outside_runs():
+                self._storing_warning = self._storing_warning or asyncio.create_task(self._warn_of_long_wait())
         self._idle_timer = self._loop.call_later(_LOOK_AGAIN_S, self._check_idle)
         self._offer_place()
+
+    async def _warn_of_long_wait(self) -> None:
+        """Store the warning at once, since the run may write nothing else until its wait is over."""
+        warning = (
+            f"workflow {self._stored.workflow} keeps its worker during a long wait, since one of its tasks or threads "
+            "is busy outside a step, waits for a lock or semaphore, or waits in an anyio task group. A lock or "
+            "semaphore that the run holds meanwhile, such as Pydantic AI's max_concurrency, stalls other runs, so "
+            "replace it with a tallystick.Limit. Put slow work into steps, use agent.sleep for timers, and use "
+            "asyncio.TaskGroup around long waits"
+        )
+        warn_once(warning)
+        self._notes.add_warning(digest_of(["long wait"]), warning)
+        with suppress(TallystickError, Suspended):  # The run's next write tries again.
+            await self._notes.write()
 
     async def _suspend(self, request: workflow_pb2.SuspendRunRequest) -> None:
         try:

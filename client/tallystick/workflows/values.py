@@ -82,8 +82,8 @@ class RunInfo:
         arguments: `{"args": [...], "kwargs": {...}}`. `Client.runs` leaves out the arguments, result and error.
         result: the result of a run that is done.
         error: the class and message of the error of a run that has failed.
-        warnings: say where a replay has repeated an effect or skipped a cleanup, and which figures of its budget
-            the run has never reported. `Client.runs` leaves them out.
+        warnings: say where a replay has repeated an effect or skipped a cleanup, why a long wait has kept its
+            worker, and which figures of its budget the run has never reported. `Client.runs` leaves them out.
     """
 
     agent: str

@@ -171,6 +171,38 @@ async def test_a_task_that_keeps_a_waiting_run_on_its_worker_for_long_is_warned_
     assert "workflow ticking keeps its worker" in caplog.text
 
 
+SLOTS = asyncio.Semaphore()
+
+
+@tallystick.workflow(strict=True)
+async def sharing_slots(agent):
+    async def approved(order):
+        async with SLOTS:
+            return await agent.ask("Pay?", id=order)
+
+    answers = await asyncio.gather(approved("a"), approved("b"))
+    await agent.sleep(10)
+    return answers
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("slots", "status", "warnings"), [(1, "running", 1), (2, "waiting", 0)])
+@simulated()
+async def test_a_run_shows_that_a_semaphore_keeps_it_awake(cluster, client, monkeypatch, slots, status, warnings):
+    monkeypatch.setitem(globals(), "SLOTS", asyncio.Semaphore(slots))
+    async with client.worker(sharing_slots):
+        run = await client.agent("a").start(sharing_slots)
+        await asyncio.sleep(65)
+        info = await run.info()
+        assert (info.status, len(info.warnings)) == (status, warnings)
+        assert all("semaphore" in each and "tallystick.Limit" in each for each in info.warnings)
+        for order in "ab":
+            await client.answer(order, order == "a", agent="a")
+            await asyncio.sleep(3)
+        assert await run.result() == [True, False]
+        assert (await run.info()).warnings == info.warnings
+
+
 @tallystick.workflow
 async def forwarding(agent):
     child = await agent.client.agent("b").start(with_a_named_step)
