@@ -418,6 +418,23 @@ async def test_a_run_that_began_without_a_budget_gets_that_of_a_deploy(cluster, 
     assert happened.count("paid") == paid
 
 
+@pytest.mark.parametrize(("is_continued", "paid"), [(False, 2), (True, 4)])
+@simulated()
+async def test_an_open_run_keeps_its_amount_until_a_caller_continues_it(cluster, client, is_continued, paid):
+    async def pausing(agent):
+        await agent.sleep(30)
+        for _ in range(5):
+            await paid_call(1)
+
+    async with client.worker(tallystick.workflow(pausing, budget={"dollars": 2})):
+        run = await client.agent("a").start("pausing")
+        await has_status(run, "waiting")
+    async with client.worker(raised := tallystick.workflow(pausing, budget={"dollars": 4})):
+        with pytest.raises(tallystick.RunCancelled, match=f"budget of {paid} dollars"):
+            await (client.agent("a").run(raised) if is_continued else run.result())
+    assert happened.count("paid") == paid
+
+
 @tallystick.workflow
 async def pausing_member(agent):
     await paid_call(1)
