@@ -61,6 +61,16 @@ def test_an_error_lets_a_busy_task_finish_whatever_else_waits(waiter, wait):
     assert events == ["begun", "sent"]
 
 
+def test_the_refusal_of_a_nested_run_graph_names_the_nesting():
+    async def nesting(_):
+        await run_graph(tallystick.current_run().agent, graph, {"log": []})
+
+    graph = StateGraph(State).add_node(nesting).add_edge(START, "nesting").compile()
+    PROGRAM["body"] = nesting
+    with pytest.raises(tallystick.Invalid, match="nested in a node or tool of another graph"):
+        outcome(program)
+
+
 class Researcher(Model):
     async def parts(self, _messages):
         yield "notes"

@@ -131,8 +131,13 @@ async def run_graph(
         NotFound: A replay needs the turn's last checkpoint, which has been removed.
     """
     scope, config = CURRENT.get(), config or {}
-    if scope is None or execution_of(scope) is None or CURRENT.is_narrowed:
-        raise Invalid("call run_graph in a workflow. Elsewhere, and for a subgraph, use graph.ainvoke")
+    if scope is None or execution_of(scope) is None:
+        raise Invalid("call run_graph in a workflow. Elsewhere, use graph.ainvoke")
+    if CURRENT.is_narrowed:
+        raise Invalid(
+            "run_graph can't be nested in a node or tool of another graph. Use graph.ainvoke there, since the outer "
+            "run_graph makes a subgraph durable too"
+        )
     if input is None or isinstance(input, Command) or checkpoint_id_of(config):
         raise Invalid(
             "run_graph begins a turn and resumes it by itself. Pass an input, and no Command or checkpoint_id"
