@@ -569,10 +569,11 @@ class Client:
 
     async def answer(
         self,
-        id: str,  # noqa: A002 - as LangGraph, MCP and others call it
+        id: Question | str,  # noqa: A002 - as LangGraph, MCP and others call it
         value: object,
         *,
         agent: str | None = None,
+        tag: str | None = None,
         cause: str = "",
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
@@ -583,12 +584,15 @@ class Client:
 
         Example:
             async for question in client.questions():
-                await client.answer(question.id, input(question.value) == "yes")
+                await client.answer(question, input(question.value) == "yes")
 
         Args:
-            id: The `Question.id`.
+            id: The `Question`, to answer exactly that one, or its id. An id without a `tag` answers whichever question
+                has that id now, which may be a later one than the person has seen.
             value: `True` or `False`, or a JSON value that fits `Question.response_schema`.
             agent: The name of the agent that asks. You need it only if several agents use this id.
+            tag: The `Question.tag`. With it, a later question with the same id is not answered. Nodes of version 0.3.0
+                or older can't rule out one that is asked during this call.
             cause: Why you gave this answer. This text is stored with the answer.
             idempotency_key: To repeat a call that has raised `Undecided`, pass the key from that error's `metadata`.
                 The repeated call succeeds if the question has your answer, and never answers a later question that
@@ -599,7 +603,11 @@ class Client:
             Conflict: The question has already been answered (`QUESTION_ANSWERED`).
             Invalid: The answer doesn't fit the question, or the key doesn't come from an `Undecided` of this call.
         """
-        await self._questions.answer(key_text(id) or "", value, agent, timeout_s, cause, idempotency_key)
+        if isinstance(id, Question):
+            question_id, agent, tags = id.id, agent or id.agent, [tag, id.tag]
+        else:
+            question_id, tags = key_text(id) or "", [tag]
+        await self._questions.answer(question_id, value, agent, timeout_s, cause, idempotency_key, tags=tags)
 
     async def withdraw(self, id: str, *, agent: str, idempotency_key: str | None = None) -> None:  # noqa: A002
         """End a question of an agent without an answer. A call that waits for it raises `NotFound`.

@@ -41,8 +41,9 @@ export class TallystickTransport {
     }
     const outcomes = [];
     for (const { toolCallId, approval } of parts.filter(({ state }) => state === "approval-responded")) {
-      const url = `${this.agent}/questions/${encodeURIComponent(approval.id)}/answer`;
-      const { reason } = await call(url, { value: approval.approved }, ["QUESTION_ANSWERED", "QUESTION_NOT_FOUND"]);
+      const [question, tag] = JSON.parse(approval.id);
+      const url = `${this.agent}/questions/${encodeURIComponent(question)}/answer`;
+      const { reason } = await call(url, { value: approval.approved, tag }, ["QUESTION_ANSWERED", "QUESTION_NOT_FOUND"]);
       if (reason) outcomes.push({ type: "tool-output-error", toolCallId, errorText: "This was no longer open." });
       else if (approval.approved) outcomes.push({ type: "tool-output-available", toolCallId, output: "Confirmed." });
       else outcomes.push({ type: "tool-output-denied", toolCallId });
@@ -83,9 +84,9 @@ export class TallystickTransport {
           put({ type: "data-reset", data: step });
         },
         questions({ items }) {
-          for (const { id, value } of items) {
-            put({ type: "tool-input-available", toolCallId: id, toolName: "confirm", input: value });
-            put({ type: "tool-approval-request", toolCallId: id, approvalId: id });
+          for (const { id, tag, value } of items) {  // A later question may have the same id, but has another tag.
+            put({ type: "tool-input-available", toolCallId: tag, toolName: "confirm", input: value });
+            put({ type: "tool-approval-request", toolCallId: tag, approvalId: JSON.stringify([id, tag]) });
           }
           if (items.length) finish();
         },

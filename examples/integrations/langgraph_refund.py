@@ -52,7 +52,7 @@ def main() -> None:
             if len(sys.argv) == 1:
                 print("question:", question.value, "\nrun this program again with yes or no")
                 return
-            client.answer(question.id, sys.argv[1] == "yes")
+            client.answer(question, sys.argv[1] == "yes")
         last = saver.resume(graph, saver.wait_for_answers(config), config)["messages"][-1]
         print(f"{last.type}: {last.content}")
 

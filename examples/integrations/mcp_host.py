@@ -37,7 +37,7 @@ async def model(session: Client, agent: str) -> None:
     seq = (await call("read_state"))["seq"]
     await call("append", operations=[{"op": "set", "path": "/nights", "value": 3}], expected_seq=seq)
     await call("diff_states", from_seq=seq)
-    await call("answer_question", id=question["id"], answer=True)
+    await call("answer_question", id=question["id"], tag=question["tag"], answer=True)
 
 
 async def main() -> None:

@@ -508,10 +508,11 @@ class SyncClient:
 
     def answer(
         self,
-        id: str,
+        id: Question | str,
         value: object,
         *,
         agent: str | None = None,
+        tag: str | None = None,
         cause: str = "",
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
@@ -522,12 +523,15 @@ class SyncClient:
 
         Example:
             for question in client.questions():
-                client.answer(question.id, input(question.value) == "yes")
+                client.answer(question, input(question.value) == "yes")
 
         Args:
-            id: The `Question.id`.
+            id: The `Question`, to answer exactly that one, or its id. An id without a `tag` answers whichever question
+                has that id now, which may be a later one than the person has seen.
             value: `True` or `False`, or a JSON value that fits `Question.response_schema`.
             agent: The name of the agent that asks. You need it only if several agents use this id.
+            tag: The `Question.tag`. With it, a later question with the same id is not answered. Nodes of version 0.3.0
+                or older can't rule out one that is asked during this call.
             cause: Why you gave this answer. This text is stored with the answer.
             idempotency_key: To repeat a call that has raised `Undecided`, pass the key from that error's `metadata`.
                 The repeated call succeeds if the question has your answer, and never answers a later question that
@@ -540,7 +544,7 @@ class SyncClient:
         """
         self._portal.run(
             self._inner.answer(
-                id, value, agent=agent, cause=cause, idempotency_key=idempotency_key, timeout_s=timeout_s
+                id, value, agent=agent, tag=tag, cause=cause, idempotency_key=idempotency_key, timeout_s=timeout_s
             )
         )
 

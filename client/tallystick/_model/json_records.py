@@ -183,7 +183,7 @@ def step(found: Step) -> Record:
 
 def question(found: Question) -> Record:
     """Convert an open question."""
-    return {**fields(found, asked_unix_ms=None), "asked": clock(found.asked)}
+    return {**fields(found, asked_unix_ms=None), "asked": clock(found.asked), "tag": found.tag}
 
 
 def run(info: RunInfo) -> Record:

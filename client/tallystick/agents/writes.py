@@ -15,6 +15,7 @@ from tallystick._model.conversion import encode_object
 from tallystick._model.json import JSONLike, ObjectLike, check_text, key_text
 from tallystick._model.log import (
     Appended,
+    Consistency,
     Mutation,
 )
 from tallystick._model.names import QUESTIONS
@@ -22,6 +23,7 @@ from tallystick._rpc.calls import AnswerT, Method
 from tallystick._rpc.for_run import for_run
 from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.calls import ClientCalls
+from tallystick._shared.paged_read import PagedRead
 from tallystick.errors import Refused
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.runs.scope import record_use
@@ -119,6 +121,14 @@ async def append(
             answer.checkpoint.CopyFrom(made.checkpoint)
         calls.session.saw(answer.checkpoint.revision)
     return convert.appended(answer)
+
+
+async def can_expect_hash(writer: Writer, timeout_s: float | None) -> bool:
+    """Return whether all nodes check an `expected_hash`. Raises `NotFound` if the log doesn't exist."""
+    read = PagedRead(writer.calls, Consistency.LINEARIZABLE, timeout_s)
+    request = state_pb2.ReadRequest(agent=writer.ref, digest_only=True)
+    head: state_pb2.ReadResponse = await read.send(lambda node: node.state.Read, request)
+    return head.can_expect_hash
 
 
 async def migrate(writer: Writer, timeout_s: float | None) -> Brought | None:

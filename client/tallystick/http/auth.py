@@ -229,10 +229,10 @@ async def with_stored_facts(request: Request, need: Need) -> Need:
     return replace(need, **request.scope[_FACTS])
 
 
-def admitted_question(request: Request) -> Question | None:
-    """Return the question for which an answer was admitted, if the check has looked at it."""
+def admitted_tag(request: Request) -> str | None:
+    """Return the tag of the question for which an answer was admitted, if the check has looked at it."""
     question: Question | None = request.scope.get(_FACTS, {}).get("question")
-    return question
+    return question.tag if question else None
 
 
 async def result_of(returned: object) -> object:

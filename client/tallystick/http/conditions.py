@@ -9,13 +9,12 @@ from starlette.requests import Request
 
 from tallystick._client import Client
 from tallystick._model.json import ObjectLike
-from tallystick._model.log import MAIN, Appended, Checkpoint, Consistency, Mutation
+from tallystick._model.log import MAIN, Appended, Checkpoint, Mutation
 from tallystick._shared.calls import calls_of
-from tallystick._shared.paged_read import PagedRead
 from tallystick.agents import checkpoints, writes
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Unavailable
 from tallystick.leases.write_epoch import WriteEpoch
-from tallystick.v1 import common_pb2, state_pb2
+from tallystick.v1 import common_pb2
 
 STATE_TAG: Final = "State-Tag"
 
@@ -69,14 +68,12 @@ class ConditionalWriter:
     async def _safe_hash(self) -> bytes:
         """Return the hash of the tag, once it is certain that no node would ignore it."""
         if self._hash:
-            read = PagedRead(self._writer.calls, Consistency.LINEARIZABLE, None)
-            request = state_pb2.ReadRequest(agent=self._writer.ref, digest_only=True)
             try:
-                head = await read.send(lambda node: node.state.Read, request)
+                is_checked = await writes.can_expect_hash(self._writer, None)
             except NotFound:
                 metadata = {"head_seq": "0", "expected_seq": str(self._seq)}
                 raise Conflict("the tag belongs to a log that doesn't exist any more", metadata=metadata) from None
-            if not head.can_expect_hash:
+            if not is_checked:
                 text = f"a {STATE_TAG} works only once all nodes are upgraded to the version of this server"
                 raise Unavailable(text, reason=Reason.BEHIND)
         return self._hash

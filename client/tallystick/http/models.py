@@ -99,9 +99,13 @@ class NewMessage(_Body):
 
 
 class NewAnswer(_Body):
-    """The answer to a question: true or false, or JSON that fits the question's `response_schema`."""
+    """The answer to a question: true or false, or JSON that fits the question's `response_schema`.
+
+    Send the question's `tag`, so that the answer can't reach a later question with the same id. A `Policy` requires it.
+    """
 
     value: Any
+    tag: str | None = None
     cause: str = ""
 
 
@@ -220,6 +224,7 @@ class Question(TypedDict):
     value: Any
     response_schema: Any
     asked: Time
+    tag: str
 
 
 class Output(TypedDict):

@@ -33,7 +33,7 @@ _SHOWN: Final[Mapping[Reads, tuple[str, ...]]] = {
     "runs": _OF_RUN,
     "run": _OF_RUN,
     "output": ("seq", "value", "step", "attempt"),
-    "questions": ("id", "agent", "value", "response_schema", "asked"),
+    "questions": ("id", "agent", "value", "response_schema", "asked", "tag"),
 }
 """What users may read, and the members that they get. A new route or member stays hidden until it is added here."""
 
@@ -96,6 +96,8 @@ class PolicyAuth(Auth):
                 _require("set cause", not (isinstance(body, dict) and body.get("cause")))
                 if question and isinstance(body, dict):
                     _require("edit a tool call or write its result", not _changes_call(question, body.get("value")))
+                    if body.get("tag") is None:
+                        raise HTTPException(400, 'the answer needs the "tag" of the question that the user has seen')
             case _:
                 _require(f"{need.action} to an agent", need.action == "send" and policy.send)
 

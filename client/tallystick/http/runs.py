@@ -17,7 +17,7 @@ from tallystick._rpc.cancellation import cancel_all
 from tallystick.errors import Invalid, NotFound, Reason, Unavailable
 from tallystick.http import limits, models
 from tallystick.http.answers import HEADERS, answer, page
-from tallystick.http.auth import admit, admitted_question, auth_of
+from tallystick.http.auth import admit, admitted_tag, auth_of
 from tallystick.http.event_stream import END, STREAM_ROUTE, EventStream, failed_stream, until_disconnected
 from tallystick.http.need import Need
 from tallystick.http.requests import (
@@ -214,7 +214,7 @@ async def answer_question(
     if is_hold(question):  # Its answer can repeat a payment, and an older `allow` takes it for any other question.
         text = "this question holds a run. An operator decides about it with `tallystick run resolve`"
         raise NotFound(text, reason=Reason.QUESTION_NOT_FOUND)
-    await store.answer(agent, question, body.value, body.cause, idempotency_key, admitted_question(request))
+    await store.answer(agent, question, body.value, body.cause, idempotency_key, [body.tag, admitted_tag(request)])
 
 
 def _cursor_of(question: Question) -> str:

@@ -123,11 +123,11 @@ class Store:
         await self._workflows.ended(run.agent, run.id)
 
     async def answer(
-        self, agent: str, question: str, value: JSON, cause: str, key: str | None, expected: Question | None
+        self, agent: str, question: str, value: JSON, cause: str, key: str | None, tags: Iterable[str | None]
     ) -> None:
         """Answer a question with a key that the caller has chosen, or with the one that `Undecided` has named."""
         is_named = key is not None and key == pinned_key(
             key.rpartition(":")[0], "answer", self.client.namespace, question
         )
         named, own = (key, None) if is_named else (None, key)
-        await self._questions.answer(question, value, agent, None, cause, named, own_key=own, expected=expected)
+        await self._questions.answer(question, value, agent, None, cause, named, own_key=own, tags=tags)

@@ -13,7 +13,7 @@ import heapq
 import logging
 import math
 import shlex
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -25,7 +25,7 @@ from tallystick._model.conversion import encode_object
 from tallystick._model.digests import digest_of
 from tallystick._model.events import MutationEvent
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
-from tallystick._model.log import Consistency, Operation, Revision
+from tallystick._model.log import Consistency, Mutation, Operation, Revision, Snapshot
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
 from tallystick._model.question_names import YES_AND_NO
@@ -33,6 +33,7 @@ from tallystick._model.shaped import text_with_shape, with_stored_shape, without
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import current_revision, watch
 from tallystick._shared.calls import ClientCalls
+from tallystick.agents import writes
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
 from tallystick.runs.json_conversion import sent_shape
@@ -90,6 +91,11 @@ class Question:
     def key(self) -> tuple[str, str]:
         """The agent and the id, which name the question in its namespace."""
         return self.agent, self.id
+
+    @property
+    def tag(self) -> str:
+        """A text that distinguishes this question from earlier and later ones with its id. `Client.answer` takes it."""
+        return digest_of(self.to_json())  # It includes the time, so it differs if the question is asked again.
 
     @property
     def tools(self) -> frozenset[str]:
@@ -237,13 +243,13 @@ class Questions:
         idempotency_key: str | None = None,
         *,
         own_key: str | None = None,
-        expected: Question | None = None,
+        tags: Iterable[str | None] = (),
     ) -> None:
         """Answer an open question. See `Client.answer`.
 
         Args:
             own_key: a key that the caller has chosen. It can't say which question is meant if an id is used again.
-            expected: answer only this question, and no later one with its id.
+            tags: answer only if each of these is None or the tag of the question.
         """
         call = ("answer", self._namespace, question_id)
         pin = pin_in(idempotency_key, *call) if idempotency_key else ""
@@ -255,24 +261,27 @@ class Questions:
             )
         if not names:
             raise _not_found(question_id)
-        question, is_answered = await self._read(self._agent(names[0]), question_id)
-        if expected not in (None, question):
+        state, read = await self._state(self._agent(names[0]), question_id)
+        question, is_answered = stored_question(state), _ANSWER in state
+        if question is None:
             raise _not_found(question_id)
         log = self._agent(owned(names[0], question.agent))
-        asked = digest_of(question.to_json())  # It includes the time, so it differs if the question is asked again.
+        asked = question.tag
         pinned, _, key = pin.partition(".")
-        if pin and pinned != asked:  # The nodes forgot the key with the log of the question that was meant.
-            raise _not_found(question_id)
+        if {*tags, pinned or None} - {None, asked}:  # The nodes forget a key with the log of its question.
+            raise _replaced(question_id)
         answering = ops.set(f"/{_ANSWER}", check_answer(question, answer))
         if shape := sent_shape(answer):  # Redacting the text later would drop the shape.
             text = self._calls.redacted(log.name, answering.value_json)
             answering = replace(answering, value_json=text_with_shape(text, shape))
         if pin or own_key or not is_answered:
             key = self._calls.key(own_key or key)
-            with suppress(Conflict), if_undecided(_REPEAT_ANSWER, idempotency_key=pinned_key(f"{asked}.{key}", *call)):
-                await log.append(answering, cause=cause, expected_seq=1, idempotency_key=key, timeout_s=timeout_s)
+            repeatable = if_undecided(_REPEAT_ANSWER, idempotency_key=pinned_key(f"{asked}.{key}", *call))
+            with suppress(Conflict, NotFound), repeatable:
+                await _append_answer(log, read, Mutation.of(answering, cause=cause), key, timeout_s)
                 return
-            await self._read(log, question_id)  # raises if it has ended meanwhile
+            if await self._read(log, question_id) != (question, True):  # This raises if it has ended meanwhile.
+                raise _replaced(question_id)
         raise Conflict(
             f"question {question_id!r} was already answered",
             reason=Reason.QUESTION_ANSWERED,
@@ -345,8 +354,8 @@ class Questions:
         raise NotFound(f"agent {agent!r} has no question with the id {question_id!r}", reason=Reason.QUESTION_NOT_FOUND)
 
     async def _store_and_wait(self, question: Question, timeout_s: float | None) -> JSON:
-        await self.store(question)
-        logger.warning("agent %s has a question; answer it with: %s", question.agent, self._command(question))
+        stored = await self.store(question)
+        logger.warning("agent %s has a question; answer it with: %s", question.agent, self._command(stored))
         try:
             return await self.wait(question.agent, question.id, timeout_s)
         except TimeoutError:
@@ -354,8 +363,8 @@ class Questions:
             mark_final(error)
             raise error from None
 
-    async def store(self, question: Question) -> None:
-        """Store a question, unless it is stored.
+    async def store(self, question: Question) -> Question:
+        """Store a question, unless it is stored, and return the stored one.
 
         Raises:
             AlreadyExists: the agent asks another question with this id.
@@ -375,10 +384,11 @@ class Questions:
         with suppress(Conflict):
             async with self.storing(question):
                 await log.append(asking(question), expected_seq=0)
-            return
+            return question
         stored, _ = await self._read(log, question.id)
         if not stored.is_same(question):
             raise id_in_use(question)
+        return stored
 
     async def has_other_of_run(self, question: Question) -> bool:
         """Return whether the run of a question has stored a different one under its id."""
@@ -401,13 +411,13 @@ class Questions:
         """
         name = question_log(agent, question_id)
         log = self._agent(name)
-        state, revision = await self._state(log, question_id)
+        state, read = await self._state(log, question_id)
         if timeout_s == 0 and _ANSWER not in state:  # Before Python 3.11.3, a timeout fails in a cancelled task.
             raise TimeoutError
         async with asyncio.timeout(timeout_s if _ANSWER not in state else None):
             while _ANSWER not in state:
-                await self._next_event(name, revision)
-                state, revision = await self._state(log, question_id)
+                await self._next_event(name, read.revision)
+                state, read = await self._state(log, question_id)
         return state[_ANSWER]
 
     async def answered_unix_ms(self, question: Question) -> int:
@@ -422,7 +432,7 @@ class Questions:
         answer = "yes" if question.response_schema is None else "VALUE"
         address = self._calls.endpoints.all()[0].address
         words = ["tallystick", "answer", question.id, answer, "-n", self._namespace, "-e", address]
-        return shlex.join(words)
+        return shlex.join([*words, "--tag", question.tag])
 
     async def _open(
         self, agent: str | None, timeout_s: float | None, limit: int | None = None, prefix: str = ""
@@ -477,7 +487,7 @@ class Questions:
             raise _not_found(question_id)
         return question, _ANSWER in state
 
-    async def _state(self, log: Agent, question_id: str) -> tuple[dict[str, JSON], Revision]:
+    async def _state(self, log: Agent, question_id: str) -> tuple[dict[str, JSON], Snapshot]:
         try:
             snapshot = await log.read(tail=2, consistency=Consistency.LINEARIZABLE)
         except NotFound:
@@ -485,13 +495,21 @@ class Questions:
         state = snapshot.state if isinstance(snapshot.state, dict) else {}
         if _ANSWER in state and snapshot.tail and (made := snapshot.tail[-1].operations):
             state[_ANSWER] = with_stored_shape(state[_ANSWER], made[0].value_json)
-        return state, snapshot.revision
+        return state, snapshot
 
     async def _next_event(self, log: str, after: Revision) -> None:
         request = state_pb2.WatchRequest(namespace=self._namespace, agent=log, owner=owner_of(log))
         with suppress(Compacted):
             async with aclosing(watch(self._calls, request, after, None)) as events:
                 await anext(events)
+
+
+async def _append_answer(log: Agent, read: Snapshot, answer: Mutation, key: str, timeout_s: float | None) -> None:
+    """Append an answer to the question that was read. The log of a later question has its seq, but not its hash."""
+    writer = log._writer  # noqa: SLF001 - `Agent.append` takes no hash
+    first_hash = read.tail[0].hash if read.tail else read.hash  # A repeated request has to equal the first one.
+    expected_hash = first_hash if await writes.can_expect_hash(writer, timeout_s) else b""
+    await writes.append(writer, [answer], None, None, 1, key, timeout_s, expected_hash)
 
 
 def _question_in(event: MutationEvent) -> Question | None:
@@ -544,6 +562,15 @@ def _not_found(question_id: str) -> NotFound:
         f"there is no open question with the id {question_id!r}",
         reason=Reason.QUESTION_NOT_FOUND,
         metadata={"question": question_id},
+    )
+
+
+def _replaced(question_id: str) -> NotFound:
+    return NotFound(
+        f"the question that this answer is for has ended, and another one now has the id {question_id!r}",
+        reason=Reason.QUESTION_NOT_FOUND,
+        metadata={"question": question_id},
+        advice="List the questions again, and read the new one before you answer it.",
     )
 
 

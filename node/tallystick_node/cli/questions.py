@@ -47,10 +47,15 @@ async def _list(connection: Connection, agent: str | None, *, follow: bool) -> N
 
 def _show(found: Sequence[Question], *, has_head: bool = True) -> None:
     rows = [
-        [cell(each.id), cell(each.agent), time_cell(each.asked), cell(_text(each.value)), cell(_accepts(each))]
+        [
+            cell(each.id),
+            cell(each.agent),
+            time_cell(each.asked),
+            *map(cell, (_text(each.value), _accepts(each), each.tag)),
+        ]
         for each in found
     ]
-    made = table(("id", "agent", "asked", "question", "answer"), rows)
+    made = table(("id", "agent", "asked", "question", "answer", "tag"), rows)
     made.show_header = has_head
     console().print(made)
 
@@ -69,8 +74,9 @@ def _accepts(question: Question) -> str:
 @click.option(
     "--agent", metavar="AGENT", shell_complete=complete_agent, help="The agent that asks, if several use this id."
 )
+@click.option("--tag", metavar="TAG", help="Answer only the question with this tag, and no later one with its id.")
 @connection_options
-def answer(connection: Connection, question: str, value: str, agent: str | None) -> None:
+def answer(connection: Connection, question: str, value: str, agent: str | None, tag: str | None) -> None:
     """Answer an open question of an agent.
 
     `tallystick questions` shows the ID of each question and which answers it accepts. For a yes-or-no question, VALUE
@@ -80,15 +86,18 @@ def answer(connection: Connection, question: str, value: str, agent: str | None)
     \b
     Examples:
       tallystick answer ID yes
+      tallystick answer ID yes --tag TAG
       tallystick answer ID '{"amount": 30}'
     """
-    asyncio.run(_answer(connection, question, value, agent))
+    asyncio.run(_answer(connection, question, value, agent, tag))
 
 
-async def _answer(connection: Connection, question_id: str, text: str, agent: str | None) -> None:
+async def _answer(
+    connection: Connection, question_id: str, text: str, agent: str | None, tag: str | None = None
+) -> None:
     async with connection.open() as client:
         value = await _value(client, question_id, text, agent)
-        await client.answer(question_id, value, agent=agent)
+        await client.answer(question_id, value, agent=agent, tag=tag)
     if connection.as_json:
         write_json({"id": question_id, "answer": value})
     else:

@@ -49,7 +49,7 @@ def shown(events):
 async def questions(http, count):
     async def listed():
         found = (await http.get(http.base_url.join("../../questions?agent=chat/ann/1"))).json()["items"]
-        return len(found) == count and {question["value"]: question["id"] for question in found}
+        return len(found) == count and {question["value"]: question for question in found}
 
     return await until(listed, f"the chat has {count} questions")
 
@@ -80,8 +80,9 @@ async def test_a_chat_continues_on_the_other_server_after_its_own_and_the_leader
 
                 asked = await questions(http, 2)
                 for order, yes in (("17", True), ("18", False)):
-                    path = f"questions/{asked[f'Refund order {order}?']}/answer"
-                    (await http.post(path, json={"value": yes})).raise_for_status()
+                    question = asked[f"Refund order {order}?"]
+                    path = f"questions/{question['id']}/answer"
+                    (await http.post(path, json={"value": yes, "tag": question["tag"]})).raise_for_status()
                 async with aclosing(client.questions(agent="order/17", follow=True)) as reviews:
                     review = await anext(reviews)
                 own_approval = http.base_url.join(f"../order%2F17/questions/{review.id}/answer")

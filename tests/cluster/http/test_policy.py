@@ -198,7 +198,7 @@ async def test_she_answers_only_her_own_questions_and_never_those_of_tallystick(
     assert refusal(await http.post(f"{CHAT}/questions/hers/answer", json={"value": True, "cause": "staff"}))[0] == 403
     for question in questions * 2:
         path = f"{CHAT}/questions/{question.id}/answer"
-        answer = await http.post(path, json={"value": False}, headers={"Idempotency-Key": "k"})
+        answer = await http.post(path, json={"value": False, "tag": question.tag}, headers={"Idempotency-Key": "k"})
         assert answer.status_code == (204 if question.id in hers else 403)
 
 
@@ -227,7 +227,8 @@ async def test_she_approves_the_allowed_tools_and_changes_no_call(http, client):
             await client.agent(NAME).ask(value, id=question_id, response_schema={}, timeout_s=0)
 
     async def answer(question_id, value):
-        return (await http.post(f"{CHAT}/questions/{question_id}/answer", json={"value": value})).status_code
+        body = {"value": value, "tag": next(each["tag"] for each in listed if each["id"] == question_id)}
+        return (await http.post(f"{CHAT}/questions/{question_id}/answer", json=body)).status_code
 
     listed = (await http.get("questions?prefix=chat/ann/")).json()["items"]
     assert {each["id"] for each in listed} == {"loop", "per-call", "batch"}
@@ -268,6 +269,28 @@ async def test_a_second_server_exceeds_her_limit_by_at_most_one_run(http, client
     async with served(create_app(client, allow=policy)) as url, http_client(f"{url}/v1/") as other:
         await asyncio.gather(*(say(each, str(number)) for number, each in enumerate([http, other] * 6)))
     assert len(await statuses(client)) in (2, 3)
+
+
+@tallystick.workflow(name="policy_move")
+async def move_to(agent, address):
+    return await agent.ask(address, id="confirm-address")
+
+
+@pytest.mark.parametrize("options", [{"answer": lambda request, question: True}])
+async def test_her_click_on_an_interrupted_question_does_not_answer_the_next_one(http, client):
+    async def streamed_tag(address):
+        await client.agent(NAME).start(move_to, address, id=address, if_busy="interrupt")
+        async with events(http, f"{CHAT}/runs/{address}/output", include="questions") as stream:
+            (event,) = await stream.take(1)
+            return (event["items"] or (await stream.take(1))[0]["items"])[0]["tag"]
+
+    path = f"{CHAT}/questions/confirm-address/answer"
+    async with client.worker(move_to):
+        old, new = await streamed_tag("Paris"), await streamed_tag("Rome")
+        for tag, status in ((old, 404), ("", 404), (None, 400)):
+            assert (await http.post(path, json={"value": True, "tag": tag})).status_code == status
+        assert (await http.post(path, json={"value": False, "tag": new})).status_code == 204
+        assert await client.agent(NAME).get_run("Rome").result() is False
 
 
 @tallystick.workflow(name="policy_held", strict=True)

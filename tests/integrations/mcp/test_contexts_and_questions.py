@@ -103,7 +103,8 @@ def test_a_question_is_answered_once_and_as_its_schema_says(host, client, name):
     [listed] = host.call("list_questions", agent=name)["questions"]
     assert (listed["id"], listed["question"], listed["response_schema"]) == (name, "Which text?", schema)
     assert host.error("answer_question", id=name, answer=[1])["error"] == "SCHEMA_VIOLATION"
-    host.call("answer_question", id=name, answer="[1]")
+    assert host.error("answer_question", id=name, tag="earlier", answer="late")["error"] == "QUESTION_NOT_FOUND"
+    host.call("answer_question", id=name, tag=listed["tag"], answer="[1]")
     assert host.error("answer_question", id=name, answer="other")["error"] == "QUESTION_ANSWERED"
     assert agent.ask("Which text?", id=name, response_schema=schema, timeout_s=0) == "[1]"
     assert host.call("list_questions", agent=name) == {"questions": []}

@@ -28,3 +28,17 @@ def test_a_bare_no_declines_or_warns(says, schema, answer, warns):
 
     with SimCluster(nodes=1, seed=2) as cluster:
         cluster.run(scenario, within_s=60)
+
+
+def test_an_answer_with_a_tag_reaches_only_that_question(says):
+    async def scenario(cluster):
+        async with cluster.connect() as client:
+            asking = asyncio.ensure_future(client.agent("ann").ask("Pay?", id="q"))
+            await cluster.sleep(5)
+            tag = (await says(cluster, "questions")).out.split()[-1]
+            assert "another one" in (await says(cluster, "answer", "q", "yes", "--tag", "earlier")).err
+            await says(cluster, "answer", "q", "no", "--tag", tag)
+            assert await asking is False
+
+    with SimCluster(nodes=1, seed=2) as cluster:
+        cluster.run(scenario, within_s=60)

@@ -14,6 +14,7 @@ from pydantic import BaseModel
 import tallystick
 from tallystick import Agent, AlreadyExists, Client, Conflict, Invalid, NotFound, Question, Reason, Revision, ops
 from tallystick._model.names import QUESTIONS
+from tallystick.agents import writes
 from tallystick.runs import questions
 from tallystick.runs.questions import QUESTION_BYTES
 from tallystick.testing import SimCluster
@@ -43,6 +44,56 @@ async def next_question(client: Client) -> Question:
 
 async def approve(agent: Agent, text: str, timeout_s: float | None = None) -> object:
     return await agent.ask(f"Send {text}?", timeout_s=timeout_s)
+
+
+async def leave_open(client: Client, value: Any) -> Question:
+    with pytest.raises(TimeoutError):
+        await client.agent("a").ask(value, id="q", timeout_s=0)
+    return await next_question(client)
+
+
+@pytest.mark.parametrize("later", ["Paris?", "Rome?"])
+def test_an_answer_to_a_listed_question_does_not_reach_a_later_one(later: str) -> None:
+    async def scenario(client: Client) -> None:
+        old = await leave_open(client, "Paris?")
+        await client.withdraw("q", agent="a")
+        new = await leave_open(client, later)
+        for late in (client.answer(old, value=True), client.answer("q", value=True, tag=old.tag)):
+            with pytest.raises(NotFound, match="another one"):
+                await late
+        await client.answer(new, value=False)
+        assert await client.agent("a").ask(later, id="q") is False
+
+    simulated(scenario)
+
+
+def test_a_question_that_is_asked_just_before_the_write_is_not_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(client: Client) -> None:
+        async def replace_and_append(*args: Any) -> object:
+            monkeypatch.undo()
+            await client.withdraw("q", agent="a")
+            await leave_open(client, "Rome?")
+            return await writes.append(*args)
+
+        old = await leave_open(client, "Paris?")
+        monkeypatch.setattr(writes, "append", replace_and_append)
+        with pytest.raises(NotFound, match="another one"):
+            await client.answer(old, value=True)
+        assert [each.value for each in await listed(client)] == ["Rome?"]
+
+    simulated(scenario)
+
+
+@pytest.mark.parametrize("value", [{"z": (1.0, -0.0, 1e20, 2**63), "a": "é"}, b"\xff", "x" * 200_000], ids=type)
+def test_a_question_has_one_tag_wherever_it_is_shown(value: object, caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(client: Client) -> None:
+        following = asyncio.create_task(next_question(client))
+        await asyncio.sleep(1)
+        first, again = await leave_open(client, value), await leave_open(client, value)
+        assert (await following).tag == first.tag == again.tag
+        assert caplog.text.count(f"--tag {first.tag}") == 2
+
+    simulated(scenario)
 
 
 def test_a_run_waits_and_any_client_answers_once() -> None:
@@ -344,7 +395,8 @@ def test_a_waiting_program_logs_the_command_that_answers(caplog: pytest.LogCaptu
             await client.agent("a").ask("Go?", id="go", timeout_s=0)
         (command,) = [record.getMessage().partition("with: ")[2] for record in caplog.records]
         address = client.endpoints[0]
-        assert command == f"tallystick answer go yes -n {client.namespace} -e {address}"
+        tag = (await next_question(client)).tag
+        assert command == f"tallystick answer go yes -n {client.namespace} -e {address} --tag {tag}"
         assert "Go?" not in caplog.text
 
     simulated(scenario)

@@ -48,6 +48,7 @@ def _record(question: Question) -> Record:
     return {
         "id": question.id,
         "agent": question.agent,
+        "tag": question.tag,
         "asked": time_text(question.asked),
         "question": to_stored(question.value),
         "response_schema": to_stored(schema),
@@ -76,6 +77,7 @@ async def read_question(service: Service, given: ReadQuestion) -> Record:
 
 class AnswerQuestion(OfQuestion):
     answer: Value = Field(description="A value that fits the question's response_schema.")
+    tag: str | None = Field(default=None, description="Always pass the listed tag: a later question may reuse the id.")
 
 
 async def answer_question(service: Service, given: AnswerQuestion) -> Record:
@@ -84,7 +86,7 @@ async def answer_question(service: Service, given: AnswerQuestion) -> Record:
     Questions are meant for people: answer only as the user has instructed you.
     """
     try:
-        await service.client.answer(given.id, from_stored(given.answer), agent=given.agent)
+        await service.client.answer(given.id, from_stored(given.answer), agent=given.agent, tag=given.tag)
     except Undecided as error:
         raise ToolError(error, _UNDECIDED) from error
     return {"answered": given.id}

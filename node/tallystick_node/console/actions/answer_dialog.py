@@ -153,10 +153,10 @@ class Answer:
         found = [each async for each in self._client.questions(agent=shown.agent) if each.id == shown.id]
         if not found:
             raise self._ended()
-        if found[0].asked_unix_ms != shown.asked_unix_ms or not found[0].is_same(shown):
+        if found[0].tag != shown.tag:
             raise NotSent("The agent has replaced this question. Nothing was sent. Close this, and read the new one.")
         try:
-            await self._client.answer(shown.id, value, agent=shown.agent, cause=_CAUSE)
+            await self._client.answer(shown, value, cause=_CAUSE)
         except Undecided:
             self._may_be_sent = True
             raise
