@@ -63,10 +63,14 @@ logger = logging.getLogger(__name__)
 
 
 class Decision(NamedTuple):
-    """A person's decision about a held call: it takes the place of a stored one, and either keeps it or is made."""
+    """A person's decision about a held call: it takes the place of a stored one, and either keeps it or is made.
+
+    The note that applies it must withdraw `hold` in the same entry, so that a kill can't lose the decision.
+    """
 
     stored: StoredCall
     keeps: bool
+    hold: Note
 
 
 class Divergence:
@@ -168,8 +172,8 @@ class Divergence:
                 f"it asks for the stored call of {call.label} that `keep` has given to another call. So that one was "
                 "added and hasn't been made. The decision is withdrawn, and `repeat` makes only the added call"
             )
-            if self.decide:
-                await self.decide(call, [stored], problem)
+            if self.decide and (decision := await self.decide(call, [stored], problem)):
+                self._notes.withdraw([decision.hold])
             self._warn_of_mix_up(call, stored, problem)
         elif mixed_up := await self.mix_ups.shown_by(call):
             self._warn_of_mix_up(call, mixed_up)
@@ -248,9 +252,11 @@ class Divergence:
         elif decision.keeps:
             if decision.stored in mixed_up:
                 self._warn_of_mix_up(call, decision.stored)
-            await self._keep(call, decision.stored)
+            await self._keep(call, decision.stored, decision.hold)
         else:
-            self._notes.add(DIVERGED, decision.stored.id, {"new": call.name})
+            self._notes.add(
+                DIVERGED, decision.stored.id, {"new": call.name, "names": self._notes.drop([decision.hold])}
+            )
 
     async def _only_tries_again(self, scope: Scope, *, has_origins: bool) -> bool:
         """Return whether the run or a step is tried again, and has passed over no call outside handlers so far."""
@@ -274,9 +280,9 @@ class Divergence:
             logger.warning("%s", warning)
             self._notes.add(DIVERGED, key, value)
 
-    async def _keep(self, call: Call, stored: StoredCall) -> None:
+    async def _keep(self, call: Call, stored: StoredCall, hold: Note) -> None:
         """Give a call the name, and so the result and the effect key, of a stored one."""
-        value = {"stored": stored.name, "outer": Origin.of(call.cause).outer_ids}
+        value = {"stored": stored.name, "outer": Origin.of(call.cause).outer_ids, "names": self._notes.drop([hold])}
         if call.effect != stored.origin.effect:
             value |= {"target": call.effect, "former": stored.origin.effect}
         self.kept[stored.name] = self._notes.add(KEPT, digest_of(call.name), value)

@@ -493,7 +493,7 @@ class Execution:
         request.actor = self.store.actor
         if not (self._hold.task or self.cancellation.is_wanted or request.wake_unix_ms == 1):  # It only waits.
             self.cancellation.progress.note_waits()
-        if not self.suspension.is_handed_back:  # Otherwise the code may not have got as far as the held call.
+        if not self._hold.may_be_ahead:
             await self._hold.end_earlier()
         await self._replay.notes.write()
         await self._output.flush()

@@ -83,6 +83,18 @@ class Hold:
         """Whether the run can be held before its cancel. After `repeat`, the new call gets the cancel."""
         return self._run.replay.divergence.is_strict and not self._answer.startswith("repeat")
 
+    @property
+    def may_be_ahead(self) -> bool:
+        """Whether a replay that is being suspended may not have got back to the held call yet."""
+        suspension = self._suspension
+        if suspension.is_handed_back:
+            return True
+        outer = set(self._earlier.value.get("outer", ()) if self._earlier else ())
+        if self._answer:
+            calls = self._cancellation.progress.open.values()
+            return suspension.waits_at_limits > 0 or any(each.name in outer for each in calls)
+        return self._is_unanswered and any(each.call in outer for each in suspension.waits)
+
     async def decide(self, call: Call, passed: Sequence[StoredCall], problem: str) -> Decision | None:
         """Return the decision about a call, or hold the run. Return None if the call only gets a warning."""
         if not self._run.replay.divergence.is_strict or self._cancellation.is_delivered:
@@ -103,10 +115,16 @@ class Hold:
                 self._notes.withdraw([earlier])
 
     def _take_decision(self, call: Call, choices: dict[str, StoredCall]) -> Decision | None:
-        verb, _, chosen = self._answer.partition(" ")
-        if self._earlier is None or verb not in ("keep", "repeat") or not self._earlier.value["stored"]:
+        if self._earlier and (decision := self._decision_in(self._earlier, self._answer, call, choices)):
+            self._answer = ""
+            return decision
+        saved = self._notes.get(HELD, digest_of(call.name))
+        return self._decision_in(saved, saved.value["answer"], call, choices) if saved else None
+
+    def _decision_in(self, note: Note, answer: str, call: Call, choices: dict[str, StoredCall]) -> Decision | None:
+        held, (verb, _, chosen) = note.value, answer.partition(" ")
+        if verb not in ("keep", "repeat") or not held["stored"]:
             return None
-        held = self._earlier.value
         # The arguments may differ in every replay. The decision then holds if nothing else can be meant.
         is_alone = sum(each.label == call.label for each in self._run.replay.divergence.checked) == 1
         is_meant = call.name == held["new"] or (is_alone and not held["has_others"] and list(choices) == held["stored"])
@@ -114,9 +132,14 @@ class Hold:
             return None
         if verb == "keep" and stored.origin.is_of_other_turn(call.identity):
             return None  # The code has changed since the decision.
-        self._answer = ""
-        self._notes.withdraw([self._earlier])
-        return Decision(stored, keeps=verb == "keep")
+        return Decision(stored, keeps=verb == "keep", hold=note)
+
+    async def _save_decision(self) -> None:
+        """Keep an unused decision for its call, since the run is held at another call first."""
+        if self._earlier and self._answer:
+            held = self._earlier.value
+            self._notes.replace(HELD, digest_of(held["new"]), {**held, "answer": self._answer})
+            await self._notes.write()
 
     async def _hold(self, call: Call, passed: Sequence[StoredCall], problem: str) -> None:
         knows_cancel = self._cancellation.is_wanted  # One that comes later wakes the run at once.
@@ -132,9 +155,11 @@ class Hold:
             if note is not None and self._is_unanswered and about.items() <= note.value.items():
                 self._earlier = None  # Its question stays.
             else:
+                await self._save_decision()
                 await self.end_earlier()
                 has_others = any(each is not call and each.label == call.label for each in divergence.checked)
-                note = self._notes.add(HELD, _KEY, {"new": call.name, "has_others": has_others, **about})
+                place = {"new": call.name, "outer": [each.inside for each in call.caller.scope.chain[1:]]}
+                note = self._notes.add(HELD, _KEY, {**place, "has_others": has_others, **about})
                 await self._notes.write()
                 await self._ask(self._id(note), call, passed, problem, now_unix_ms)
         except TallystickError as error:

@@ -281,7 +281,7 @@ class _Turn:
                     finally:
                         cancellation.call_ends(call, None)
                 elif decision := await decide(call, [stored], problem):
-                    replay.notes.add(BEGUN, key, {"keeps": decision.keeps})
+                    replay.notes.replace(BEGUN, key, {"keeps": decision.keeps}, [decision.hold])
                     await replay.notes.write()
                     return decision.keeps
         raise Invalid(f"this turn began with a graph named {old_name!r}. Bring that name back and retry the run")
