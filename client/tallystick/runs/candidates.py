@@ -13,12 +13,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import (
     ASK,
     CHILD,
+    IN_LOOP,
     NAMED_STEP,
     OTHERS_STEP,
     STEP,
@@ -124,6 +125,8 @@ class Candidates:
     # The kind
 
     async def _of_same_kind(self, call: Call) -> list[StoredCall]:
+        if self._is_read_of_new_agent(call):
+            return []
         scope = call.caller.scope
         unasked = await self._stored.unasked(scope, call.label)
         alike = [each for each in unasked if _is_alike(each.origin, call)]
@@ -133,6 +136,13 @@ class Candidates:
         past = [each for each in alike if scope.inside or each.seq < call.after_seq]
         inner = await self._stored.inside_asked_steps(past, scope)
         return [each for each in alike if each not in inner]
+
+    def _is_read_of_new_agent(self, call: Call) -> bool:
+        """Keeping the read of a session leads nowhere if the model call after it has no stored call to keep."""
+        if not (call.label == "session/read" and call.step and call.step.step.identified_by == IN_LOOP):
+            return False
+        agent = cast("list[str]", call.step.identity["loop"])[0]
+        return not self._stored.has_label(f"model/{agent}")
 
     async def _of_undefined_steps(self, call: Call) -> list[StoredCall]:
         if call.effect != STEP:
