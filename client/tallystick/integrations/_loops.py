@@ -39,6 +39,7 @@ from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.integrations._uncounted_calls import note_durable_loop, setting, watching_calls
 from tallystick.runs.contestants import Contestant, contestants_in, contestants_of
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS, OWN_COUNTS
+from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.http_errors import is_rejection
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.notes import BEGUN, KEPT
@@ -463,7 +464,7 @@ def open_loop(
             yield loop
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)
-        for warning in loop.unsaved.warnings() if isinstance(error, Exception) else ():
+        for warning in loop.unsaved.warnings() if isinstance(error, Exception) and not is_dry_run() else ():
             warn_once(warning)  # The run may go on for a long time, or be a plain one.
         raise
     else:

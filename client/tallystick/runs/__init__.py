@@ -18,7 +18,7 @@ Read `replay.py` first: it has the path that every call takes. The other modules
     its values      json_conversion, shapes, losses, previews
     its attempts    retry, http_errors
     a run           lifecycle (begins and ends it), scope, current, threads, spare_threads, lease, pause,
-                    pitfalls and unsaved_turns (warnings)
+                    pitfalls, unsaved_turns and dry_runs (warnings)
     its calls       run (steps and recorded calls), once_per, asking, questions, child_runs, races, contestants
     continuing it   identity (stored names), equal_calls, equal_questions, failures, stored_errors, notes,
                     recorded_arguments

@@ -15,6 +15,7 @@ from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.loose_ends import LooseEnds
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
@@ -282,14 +283,14 @@ class Contestant:
         """Leave the message that it was working on for the next `receive`, unless that could repeat an effect."""
         if (received := self.received) is None or received.put_back is None:
             return
-        if had_effect or received.has_had_effect:
+        if not (had_effect or received.has_had_effect):
+            received.put_back()
+        elif not is_dry_run():
             warn_once(
                 "a loser of agent.first was cancelled after it had received a message and begun an effect for "
                 "it. No later receive gets that message, since the effect could happen twice. Let only agent.receive() "
                 "take part in the race, and handle the message afterwards"
             )
-        else:
-            received.put_back()
         received.put_back = None
 
     async def stop_as_before(self, winner: Contestant) -> None:

@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates
+from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, STEP, call_name, call_parts, stored_label
 from tallystick.runs.log import RunLog, returning
@@ -60,6 +61,7 @@ _DOUBTED: Final = digest_of([NAMED_STEP])
 """The key of the one warning that a run gets about steps which may not be its own."""
 
 logger = logging.getLogger(__name__)
+logger.addFilter(lambda _record: not is_dry_run())
 
 
 class Decision(NamedTuple):
@@ -82,6 +84,7 @@ class Divergence:
         checked: the calls that are being checked.
         kept: by the name of a stored call, the note by which another call of this execution has kept it.
         mixed_up: the stored calls whose results may have gone to other calls.
+        interrupted: for each turn of a graph, the scopes of the tasks that run again after their interrupts.
         was_retried: the run has failed before.
         lost_tasks: those that someone else has taken before this retry.
         is_strict: the run belongs to a strict workflow or worker.
@@ -102,6 +105,7 @@ class Divergence:
         self.candidates: Final = Candidates(stored, origins, self.mix_ups, notes, log)
         self.kept: Final[dict[str, Note]] = {}
         self.mixed_up: Final[list[StoredCall]] = []
+        self.interrupted: Final[dict[str, list[str]]] = {}
         self._seen_seqs: WeakKeyDictionary[object, int] = WeakKeyDictionary()
         self._noted: set[str] | None = None
 

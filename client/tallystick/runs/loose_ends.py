@@ -7,6 +7,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import ASK, IN_LOOP
 from tallystick.runs.notes import BEGUN, CANCELLED, DIVERGED, Notes
 
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
 _LOSER: Final = "a loser of agent.first"
 
 logger = logging.getLogger(__name__)
+logger.addFilter(lambda _record: not is_dry_run())
 
 
 class LooseEnds:

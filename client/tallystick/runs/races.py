@@ -12,6 +12,7 @@ from typing import Any, Final, TypeAlias, cast
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.contestants import Contestant, contestants_around, contestants_in
+from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.notes import WINNER
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
@@ -21,6 +22,7 @@ FIRST: Final = "agent.first"
 _Coroutines: TypeAlias = Mapping[str, Coroutine[Any, Any, Any]]
 
 logger = logging.getLogger(__name__)
+logger.addFilter(lambda _record: not is_dry_run())
 
 
 async def first(key: str, coroutines: _Coroutines) -> tuple[str, Any]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -227,11 +227,15 @@ class StoredCalls:
 
     async def inside_asked_steps(self, calls: Iterable[StoredCall], scope: Scope) -> set[StoredCall]:
         """0.3.0 stored no outer steps. Return those of its calls that began during a step that was asked for."""
+        asked, around = scope.chain[0].asked, {each.id for each in scope.chain}
+        return await self.inside_steps(calls, lambda step: step.id in asked and step.id not in around)
+
+    async def inside_steps(self, calls: Iterable[StoredCall], counts: Callable[[StoredCall], bool]) -> set[StoredCall]:
+        """Do the same for the steps that `counts` accepts."""
         if not (unplaced := [each for each in calls if not (each.origin.effect or each.origin.outer)]):
             return set()
         known = [each for each in (*self.by_name.values(), *self.lasting.values()) if each.step]
-        asked = scope.chain[0].asked - {each.id for each in scope.chain}
-        steps = [each.step for each in known if each.step and each.id in asked]
+        steps = [each.step for each in known if each.step and counts(each)]
         if self._first_seqs is None and any(step.attempt > 1 for step in steps):
             self._first_seqs = await self._read_first_seqs([each for each in known if not each.may_be_foreign])
         spans = [((self._first_seqs or {}).get(step.name, step.begun_seq), step.ended_seq) for step in steps]

@@ -12,13 +12,14 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, NoReturn, cast
 
+from tallystick._model.digests import digest_of
 from tallystick._model.limit import HAS_LIMITS
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick._rpc.older_nodes import needs_upgrade, upgrade_needed
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.candidates import is_unmarked_effect
-from tallystick.runs.identity import LIMIT, NAMED_STEP, STEP
+from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP
 from tallystick.runs.limit_block import AROUND, entry_digest
 from tallystick.runs.log import AgentLog, StoredStep
 from tallystick.runs.permits import Permit
@@ -218,9 +219,9 @@ class _DryExecution(Execution):
             code.cancel()
         problem = self._why_held or problem or await self._hidden_error(code)
         repeated = tuple(each.short_name for each in await self._unasked_effects())
-        return replace(
-            result, new_call=await self._new_call(or_wait=bool(repeated)), may_repeat=repeated, problem=problem
-        )
+        unchecked = tuple(each.short_name for each in await self._unreached_effects())
+        new_call = await self._new_call(or_wait=bool(repeated))
+        return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)
 
     async def _note_hold(self, _call: Call, _passed: Sequence[StoredCall], problem: str) -> None:
         if self._replay.divergence.is_strict and not self.cancellation.is_delivered:
@@ -298,6 +299,23 @@ class _DryExecution(Execution):
             if call.effect and not stored.get(call.name):
                 found += await divergence.candidates.of(call)
         return list(dict.fromkeys(found + divergence.mixed_up))
+
+    async def _unreached_effects(self) -> list[StoredCall]:
+        """Return the stored effects inside the unfinished calls, whose code a worker would execute again."""
+        stored, divergence = self._replay.stored, self._replay.divergence
+        unasked = await self._unasked()  # This also reads the origins of all calls that weren't asked for.
+        begun = [each for call in self._dry.stopped if (each := stored.get(call.name))]
+        outer = {digest_of(call.name) for call in self._dry.stopped}
+        outer.update(digest_of(task) for tasks in divergence.interrupted.values() for task in tasks)
+        unplaced = await stored.inside_steps(unasked, lambda step: step.id in outer)
+        effects = [
+            each
+            for each in (*stored.by_name.values(), *stored.lasting.values())
+            if (each in unplaced or not outer.isdisjoint(each.origin.outer_ids))
+            and (each.origin.effect or each.lasting or self._replay.reads_key(each.label) or is_unmarked_effect(each))
+            and await divergence.candidates.may_have_happened(each)
+        ]
+        return effects + [each for each in begun if each.label.startswith(CHILD)]
 
     def _is_effect(self, stored: StoredCall) -> bool:
         origin, label = stored.origin, stored.label

@@ -126,6 +126,8 @@ class RunCheck:
         new_call: the first call that the new code would make and the earlier code didn't, such as "shop.think"; or "".
         may_repeat: the stored effects that the replay had not asked for when it stopped.
         problem: says why the run cannot continue with the new code; otherwise "".
+        unchecked: the stored effects inside unfinished steps, tools and nodes, and the unfinished plain children. The
+            check enters none of those, so a change to their code may repeat an effect even if `is_safe` is true.
     """
 
     agent: str
@@ -134,10 +136,11 @@ class RunCheck:
     new_call: str = ""
     may_repeat: tuple[str, ...] = ()
     problem: str = ""
+    unchecked: tuple[str, ...] = ()
 
     @property
     def is_safe(self) -> bool:
-        """Whether the run can continue, and has no stored effect that it may repeat."""
+        """Whether the run can continue, and has no stored effect that it may repeat, apart from `unchecked`."""
         return not (self.may_repeat or self.problem)
 
     @property
@@ -146,11 +149,16 @@ class RunCheck:
         return self.is_safe and not self.new_call
 
     def __str__(self) -> str:
-        labels = Counter(each.partition(":")[0] for each in self.may_repeat)
-        effects = ", ".join(label if count == 1 else f"{label} ({count} calls)" for label, count in labels.items())
+        effects, unchecked = _counted(self.may_repeat), _counted(self.unchecked)
+        unchecked = unchecked and f"{unchecked} could not be checked, since the check enters no unfinished call"
         new_call = self.new_call and f"its first new call is {self.new_call}"
-        found = "; ".join(filter(None, (self.problem, new_call, effects and f"{effects} may be repeated")))
+        found = "; ".join(filter(None, (self.problem, new_call, effects and f"{effects} may be repeated", unchecked)))
         return f"run {self.id} of agent {self.agent} ({self.workflow}): {found or 'unchanged'}"
+
+
+def _counted(calls: tuple[str, ...]) -> str:
+    labels = Counter(each.partition(":")[0] for each in calls)
+    return ", ".join(label if count == 1 else f"{label} ({count} calls)" for label, count in labels.items())
 
 
 @dataclass(frozen=True, slots=True)

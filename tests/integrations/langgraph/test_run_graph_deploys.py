@@ -446,3 +446,19 @@ def test_an_effect_with_another_key_needs_a_retry(old, new, payments):
 
     refused(graph(old), graph(new), "another effect_key", then=graph(old if payments == 1 else new))
     assert len(world.bank) == payments
+
+
+@pytest.mark.parametrize("is_one_node", [True, False])
+def test_the_check_names_the_effects_of_an_interrupted_node_as_unchecked(is_one_node):
+    async def buy(state):
+        await charge(9)
+        return await review(state) if is_one_node else None
+
+    async def scenario(_cluster, client):
+        async with client.worker(job):
+            await has_status(await client.agent("ann").start(job), "waiting")
+        (result,) = await client.check_runs(job)
+        assert (result.is_safe, len(result.unchecked)) == (True, int(is_one_node))
+
+    deploy(path("buy", "review", buy=buy))
+    simulate(scenario)

@@ -21,6 +21,7 @@ from tests.integrations.late_results import check_late_result, check_result_afte
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute, replayed
 from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
 from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 
@@ -567,3 +568,38 @@ async def test_a_blocking_tool_that_outlasts_a_deadline_leaves_a_warning(endpoin
 
 async def test_a_blocking_tool_that_outlasts_a_cancel_keeps_its_result(endpoints, namespace):
     await check_late_result(endpoints, namespace, paying, TestScenario().conversation)
+
+
+async def changed_during_approval(client, **changes):
+    def deploy(version):
+        PROGRAM["body"] = lambda agent: answer(version, "buy", session=TallystickSessions(agent.client).session("ann"))
+
+    deploy(bot())
+    async with client.worker(replayed):
+        await has_status(run := await client.agent("ann").start(replayed), "waiting")
+    deploy(bot().clone(**changes))
+    return run
+
+
+def test_a_check_does_not_warn_of_a_turn_that_only_its_own_replay_has_stopped(caplog):
+    async def check(_cluster, client):
+        await changed_during_approval(client, tools=bot().tools[:1])
+        warn_once.cache_clear()
+        caplog.clear()
+        assert "lacks that tool" in (await client.check_runs(replayed))[0].problem
+        assert "stopped after" not in caplog.text
+
+    scenario.simulate(check)
+
+
+def test_the_cancelled_run_of_a_renamed_agent_offers_nothing_to_keep():
+    async def cancel(_cluster, client):
+        run = await changed_during_approval(client, name="renamed")
+        await run.cancel()
+        async with client.worker(replayed):
+            assert "keep" not in (await is_held(run)).detail
+            await run.resolve("repeat")
+            await has_status(run, "cancelled")
+        assert [each async for each in client.questions()] == []
+
+    scenario.simulate(cancel)

@@ -2,12 +2,14 @@
 
 import asyncio
 import dataclasses
+from types import SimpleNamespace
 
 import pytest
 
 import tallystick
 from tallystick import ops
 from tallystick.runs.equal_calls import Origin
+from tallystick_node.cli.run.check import _report
 from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
 from tests.simulated.workflows.test_deploys import (
     _first_version,  # noqa: F401 - a fixture
@@ -192,3 +194,23 @@ async def test_decided_and_open_races_are_unchanged(cluster, client):
     assert (await checked(client)).is_unchanged
     code.prompt = "new"
     assert "pay" in repeated(await checked(client))
+
+
+@pytest.mark.parametrize("has_origins", [True, False])
+@simulated()
+async def test_effects_inside_an_unfinished_step_are_unchecked(cluster, client, monkeypatch, capsys, has_origins):
+    async def body(_agent):
+        code.hangs = False
+        await outer(1)
+        code.hangs = True
+        await outer(2)
+
+    if not has_origins:
+        monkeypatch.setattr(Origin, "cause", "")
+    await killed_in_payment(cluster, client, body)
+    result = await checked(client)
+    assert (result.is_safe, len(result.unchecked)) == (True, 1)
+    _report(SimpleNamespace(as_json=False), [result])
+    line, summary = capsys.readouterr().out.splitlines()
+    assert "(deployed): test_deploys.pay could not be checked" in line
+    assert summary.startswith("1 of 1 open runs could be checked only in part.")

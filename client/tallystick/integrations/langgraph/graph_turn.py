@@ -241,7 +241,9 @@ class _Turn:
         in_steps, times = set[str](), Counter[str]()
         for number in itertools.count():
             end = await self._call("graph.run", number, partial(self._advance, given, answers))
-            if not (asked := end["interrupts"]):
+            asked = end["interrupts"]
+            self._scope.run.replay.divergence.interrupted[self._name] = [each["task"] for each in asked]
+            if not asked:
                 break
             places = {each["key"].rpartition(":")[0]: each["task"] for each in asked}
             times.update(places.keys())

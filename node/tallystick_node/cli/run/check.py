@@ -78,11 +78,18 @@ def _check_plain(connection: Connection, workflows: Sequence[Workflow[Any]], **o
 
 
 def _report(connection: Connection, results: Sequence[RunCheck]) -> None:
-    for each in sorted(results, key=lambda each: (not each.is_safe, not each.is_unchanged)):
+    for each in sorted(results, key=lambda each: (not each.is_safe, bool(each.unchecked), not each.is_unchanged)):
         if connection.as_json:
-            write_json({**asdict(each), "may_repeat": list(each.may_repeat), "is_safe": each.is_safe}, indent=False)
+            fields = asdict(each) | {"may_repeat": list(each.may_repeat), "unchecked": list(each.unchecked)}
+            write_json({**fields, "is_safe": each.is_safe}, indent=False)
         else:
             click.echo(one_line(str(each)))
+    unchecked = sum(bool(each.unchecked) for each in results)
+    if unchecked and not connection.as_json:
+        click.echo(
+            f"{unchecked} of {len(results)} open runs could be checked only in part. If you have changed the code of "
+            "their unfinished steps or tools, they may be held or repeat an effect."
+        )
     if unsafe := sum(not each.is_safe for each in results):
         raise CliError(
             f"{unsafe} of {len(results)} open runs may repeat an effect or cannot continue with this code",
@@ -90,5 +97,5 @@ def _report(connection: Connection, results: Sequence[RunCheck]) -> None:
             "Keep the earlier workflow until its runs have ended, and give the new one another name. "
             "If only the arguments of a step change, identified_by makes that safe for later runs.",
         )
-    if not connection.as_json:
+    if not (unchecked or connection.as_json):
         click.echo(f"No open run would repeat an effect ({len(results)} checked).")
