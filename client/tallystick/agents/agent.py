@@ -1990,6 +1990,13 @@ class Agent:
         self._steps.forget()
         self._saver.forget()
 
+    async def _append_after(
+        self, seq: int, entry_hash: bytes, mutation: Mutation, key: str, timeout_s: float | None
+    ) -> None:
+        """Append only if the log ends with this entry. Until all nodes can check its hash, only its seq counts."""
+        expected_hash = entry_hash if await writes.can_expect_hash(self._writer, timeout_s) else b""
+        await writes.append(self._writer, [mutation], None, None, seq, key, timeout_s, expected_hash)
+
     async def _withdraw_questions(self, branch: str | None) -> None:
         if not self.name.startswith(QUESTIONS):
             with suppress(TallystickError):  # the deletion has succeeded

@@ -33,7 +33,6 @@ from tallystick._model.shaped import text_with_shape, with_stored_shape, without
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import current_revision, watch
 from tallystick._shared.calls import ClientCalls
-from tallystick.agents import writes
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
 from tallystick.runs.json_conversion import sent_shape
@@ -506,10 +505,8 @@ class Questions:
 
 async def _append_answer(log: Agent, read: Snapshot, answer: Mutation, key: str, timeout_s: float | None) -> None:
     """Append an answer to the question that was read. The log of a later question has its seq, but not its hash."""
-    writer = log._writer  # noqa: SLF001 - `Agent.append` takes no hash
     first_hash = read.tail[0].hash if read.tail else read.hash  # A repeated request has to equal the first one.
-    expected_hash = first_hash if await writes.can_expect_hash(writer, timeout_s) else b""
-    await writes.append(writer, [answer], None, None, 1, key, timeout_s, expected_hash)
+    await log._append_after(1, first_hash, answer, key, timeout_s)  # noqa: SLF001 - `Agent.append` takes no hash
 
 
 def _question_in(event: MutationEvent) -> Question | None:
