@@ -19,6 +19,8 @@ from tallystick_node.cli.units import read_duration
 NOT_REACHED: Final = (
     "backups and exports from before the erasure was complete",
     "copies of the agent, and payloads that other agents refer to",
+    "child runs, messages that the agent sent, and results that a parent received",
+    "sessions and conversations of frameworks, and LangGraph threads with another id, prefix or store",
     "shared contexts",
     "outboxes and other files of clients",
     "data folders of removed nodes",
