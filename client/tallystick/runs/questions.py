@@ -67,7 +67,8 @@ class Question:
     Attributes:
         id: names the question; `Client.answer` takes it.
         agent, branch: the agent that asks.
-        run: the run that asks; "" outside a run.
+        run: the name of the asking run in the agent's log; "" outside a run. It is not the id that `Agent.get_run`
+            takes. To find a waiting run of a workflow, look for the question's id in `RunInfo.questions`.
         value: the question: a text, or other JSON.
         response_schema: JSON Schema of the answer; None: yes or no (`True` or `False`).
         asked_unix_ms: when it was asked, by the clock of the asking program.
