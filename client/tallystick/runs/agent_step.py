@@ -115,7 +115,7 @@ def warn_of_wait(step: tuple[str, str, str, str]) -> None:
     _, agent, _, name = step
     logger.warning(
         "step %s of agent %s waits until the same call has ended in another task, so that it doesn't run twice at "
-        "once. A cancelled run leaves such a task behind if it has used asyncio.shield",
+        "once. A run leaves such a task behind if it can't interrupt it, as on a thread or under asyncio.shield",
         readable_name(name).partition(":")[0],  # The values of `once_per` stay out of the log.
         agent,
     )

@@ -24,6 +24,7 @@ WaitForAnswer: TypeAlias = Callable[[Call, Question, float | None], Awaitable[JS
 """Returns the answer to the question of a call, or raises `TimeoutError` after the given seconds."""
 
 _ID_CHARS: Final = 10
+_OWN_IDS_KEY: Final = digest_of(["own ids"])
 
 
 def is_asked_by_tallystick(question: Question) -> bool:
@@ -62,6 +63,11 @@ class Asking:
         self.people, self.has_asked, self.has_own_ids = people, False, False
         self._agent, self._replay, self._unix_ms, self._wait, self._token = agent, replay, unix_ms, wait, token
 
+    @property
+    def has_ever_had_own_ids(self) -> bool:
+        """Whether `has_own_ids` holds for this execution of a workflow, or has held for an earlier one."""
+        return self.has_own_ids or self._replay.notes.get(ASKED, _OWN_IDS_KEY) is not None
+
     async def ask(self, caller: Caller, value: JSON, schema: JSON, timeout_s: float | None, own_id: str | None) -> JSON:
         """Equal questions are counted, as calls are. After a timeout, the next equal one waits for the same answer."""
         self.has_own_ids |= own_id is not None
@@ -71,6 +77,8 @@ class Asking:
             question = self._question(call.name, value, schema)
             if own_id is not None:  # It outlives a plain run, but no workflow, where models and loops reuse their ids.
                 question = replace(question, id=own_id, run=question.run if self._token else "")
+                if self._token and self._replay.notes.get(ASKED, _OWN_IDS_KEY) is None:
+                    self._replay.notes.add(ASKED, _OWN_IDS_KEY, {})  # The wait stores it before the question.
             await self._note_steps(call, question)
             left_s = timeout_s if self._token else await self._time_left_s(call, timeout_s)
             return await self._replay.keep(call, await self._wait(call, question, left_s))

@@ -457,8 +457,8 @@ class Execution:
         await self._output.flush()
         await self._calls.background.settle(self.agent[1])  # A cancelled step ends under the lease.
         await self.suspension.check_not_over()
-        if self.run.asking.has_own_ids and status != workflow_pb2.RUN_STATUS_FAILED:  # The node withdraws the others.
-            await self._people.withdraw(self.agent[1], run=self.run.name)
+        if self.run.asking.has_ever_had_own_ids and status != workflow_pb2.RUN_STATUS_FAILED:
+            await self._people.withdraw(self.agent[1], run=self.run.name)  # The node knows only the generated ids.
         try:
             await self._store_end(status, result)
         except Refused as error:  # The result is too large, or names a payload that doesn't exist.

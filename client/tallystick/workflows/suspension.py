@@ -120,6 +120,7 @@ class Suspension:
         self._behind_blocks = 0
         self._inner_waits: set[Wait] = set()
         self._in_steps: dict[Scope, asyncio.Task[Any]] = {}
+        self._async_steps: set[Scope] = set()
         self._open_loops: dict[object, int] = {}
         """The loops of frameworks, each with the number of its calls that have not returned."""
         self._on_hold: set[Scope] = set()
@@ -342,6 +343,8 @@ class Suspension:
     def in_step(self, scope: Scope, *, is_thread: bool) -> Iterator[None]:
         """Let `abandon` end the block. A thread continues its step, but nothing waits for that any longer."""
         self._in_steps[scope] = cast("asyncio.Task[Any]", asyncio.current_task())
+        if not is_thread:
+            self._async_steps.add(scope)
         try:
             yield
         except asyncio.CancelledError:
@@ -350,6 +353,7 @@ class Suspension:
             raise
         finally:
             del self._in_steps[scope]
+            self._async_steps.discard(scope)
             if self._steps_changed:
                 self._steps_changed.set()
 
@@ -481,4 +485,12 @@ class Suspension:
                 self.interrupt(error, lambda wait: awaited in wait.runs)
                 self._changed()
                 return
+        if self._on_hold and not self.over.done():
+            self._interrupt_steps()
         self.mark_over(unwinds=True)
+
+    def _interrupt_steps(self) -> None:
+        """Cancel the async steps that have outlasted the wait of a hold. One that is in a call ends with that call."""
+        for scope, task in self._in_steps.items():
+            if scope in self._async_steps and not (scope in self._on_hold or scope.open_calls):
+                task.cancel()

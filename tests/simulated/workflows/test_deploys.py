@@ -613,3 +613,43 @@ async def test_a_decision_during_a_replay_is_refused_with_advice(cluster, client
         await has_status(run, "running")
         with pytest.raises(Conflict, match="Wait until `tallystick run show` says that it is held"):
             await run.resolve("keep")
+
+
+@pytest.mark.parametrize("is_removed", [True, False], ids=["a deploy has removed it", "its step has finished"])
+@simulated()
+async def test_a_question_with_an_own_id_ends_with_a_run_that_never_comes_back_to_it(cluster, client, is_removed):
+    @tallystick.step
+    async def poll():
+        with suppress(TimeoutError):
+            await tallystick.current_run().agent.ask("Sure?", id="sure", timeout_s=1)
+
+    run = await before_deploy(client, lambda agent: agent.ask("Sure?", id="sure") if is_removed else poll())
+    assert [each.id async for each in client.questions()] == ["sure"]
+    if is_removed:
+        code.body = lambda _: think("new")
+    async with client.worker(deployed):
+        if is_removed:
+            await run.cancel()
+        await has_status(run, "cancelled" if is_removed else "done")
+    assert [each async for each in client.questions()] == []
+
+
+@simulated()
+async def test_a_hold_interrupts_a_step_that_outlasts_its_wait(cluster, client, caplog):
+    @tallystick.step
+    async def slow(prompt):
+        if prompt == "new" and "interrupted" not in happened:
+            try:
+                await asyncio.sleep(1000)
+            finally:
+                happened.append("interrupted")
+        return prompt
+
+    run = await before_deploy(client, lambda agent: asyncio.gather(slow(code.prompt), refund(agent)))
+    async with client.worker(deployed, strict=True):
+        await cluster.sleep(100)
+        await is_held(run)
+        assert happened == ["interrupted"]
+        await run.resolve("keep")
+        assert await run.result(timeout_s=60) == ["new", "old"]
+    assert "waits until the same call" not in caplog.text
