@@ -11,6 +11,7 @@ from tests.integrations.durable_scenario import INPUT_TOKENS, SCRIPTS, reply_end
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.test_deploys import is_held
 from tests.wait import until
 
 
@@ -84,6 +85,29 @@ class SavedTurns:
 
         monkeypatch.setitem(SCRIPTS, "go", [[("refund", 5)]])
         PROGRAM["body"] = lambda agent: self.saved_turn(agent, "go", tool_calls={"limit": ONE})
+        simulate(scenario)
+
+    def test_a_kept_call_outside_the_turn_leaves_no_doubt_about_an_unapproved_one(self):
+        @tallystick.step
+        async def mail(text, *, effect_key):
+            return text
+
+        async def body(agent):
+            await mail(world.prompt)
+            await self.saved_turn(agent, "buy")
+
+        async def scenario(_cluster, client):
+            async with client.worker(replayed):
+                await has_status(run := await client.agent("ann").start(replayed), "waiting")
+            world.prompt = "Be kind."
+            await run.cancel()
+            async with client.worker(replayed):
+                await is_held(run)
+                await run.resolve("keep")
+                await has_status(run, "cancelled")
+            assert "not been made" in (await self.conversation(client, "ann"))[-1].text
+
+        PROGRAM["body"] = body
         simulate(scenario)
 
     def test_the_conversation_does_not_deny_a_call_that_a_retry_has_made(self):

@@ -189,6 +189,8 @@ class Loop:
     _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
     """By their names, the label and the result of the last model call and of each call since."""
     _labels: set[str] = field(default_factory=set)
+    _names: set[str] = field(default_factory=set)
+    """The names of its calls. If a person has let one keep a stored call, others may be stored under old names too."""
     _may_have_run: dict[str, bool] = field(default_factory=dict)
     """By their places, the tool calls that are known to wait for an approval or a permit, or that may have run."""
 
@@ -229,6 +231,7 @@ class Loop:
         if not (self._labels or self.has_begun(label, place)):
             await check_replaced_steps(outer, self.name, has_key=bool(cast("list[JSON]", self.id)[1]))
         self._labels.add(label)
+        self._names.add(self._first_name(label, place))
         if is_tool or label.startswith(APPROVAL):
             self.tool_calls.reach(place)
         elif label == f"model/{self.name}":
@@ -292,12 +295,13 @@ class Loop:
     def missing_result(self, place: JSON) -> str:
         """Return the text that the model gets for a tool call that has no result when the loop is cut off."""
         scope = self.scope or _scope()
-        has_other_names = scope.run.replay.notes.of_kind(KEPT)
+        has_other_names = any(scope.run.replay.notes.get(KEPT, digest_of(name)) for name in self._names)
         is_waiting = not (self._may_have_run.get(str(place), True) or has_other_names)
         return NOT_MADE if is_waiting and is_cut_for_good(scope) else NO_RESULT
 
     def _note_start(self, label: str, place: JSON, *, may_have_run: bool) -> None:
-        is_stored = self.has_begun(label, place) or has_taken_key(_scope(), self._first_name(label, place))
+        self._names.add(name := self._first_name(label, place))
+        is_stored = self.has_begun(label, place) or has_taken_key(_scope(), name)
         self._may_have_run[str(place)] = self._may_have_run.get(str(place)) or may_have_run or is_stored
 
     def _stored(self, label: str, place: JSON) -> StoredCall | None:
