@@ -603,3 +603,23 @@ def test_the_cancelled_run_of_a_renamed_agent_offers_nothing_to_keep():
         assert [each async for each in client.questions()] == []
 
     scenario.simulate(cancel)
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+@pytest.mark.parametrize("run", [run_agent, run_agent_streamed])
+def test_a_turn_that_is_cut_off_keeps_the_text_before_each_tool_call_once(run, is_retried):
+    calls = [[assistant_message(name), function_call(name, {"amount": 1}, call_id=name)] for name in ("pay", "refund")]
+    talking = bot().clone(model=ScriptedModel([*calls, [assistant_message("ok")]]))
+    prompt = [{"role": "assistant", "content": "hi"}, {"role": "user", "content": "go"}]
+    timeouts_s = iter([20])
+
+    async def body(agent):
+        session = TallystickSessions(agent.client).session("ann")
+        if is_retried:
+            await asyncio.wait_for(run(talking, prompt, session=session), next(timeouts_s, None))
+        else:
+            await agent.first(turn=run(talking, prompt, session=session), late=agent.sleep(20))
+        return [each.text for each in map(message, await session.get_items()) if each.role != "tool"]
+
+    texts = execute(body, [True] * is_retried, retries=int(is_retried))
+    assert texts == ["hi", "go", "pay", "", "refund", "", *["ok"] * is_retried]

@@ -76,15 +76,18 @@ class DurableCopies:
         self._places: dict[str, JSON] = {}
         self._calls: dict[str, tuple[JSON, dict[str, Any], dict[str, Any]]] = {}
         self._hosted_items: list[dict[str, Any]] = []
+        self._messages: dict[int, list[dict[str, Any]]] = {}
+        """By the number of a reply, the messages that belong before its first local call."""
         self._hosted_answers: dict[str, bool] = {}
 
     def tool_items(self) -> list[dict[str, Any]]:
-        """Return the tool calls that have begun or have asked for approval, with their results so far."""
-        for place, _, result in self._calls.values():
+        """Return the tool calls that have begun or have asked for approval, with the model's text and the results."""
+        local, messages = list[dict[str, Any]](), dict(self._messages)
+        for place, call, result in self._calls.values():
             if result["output"] == NO_RESULT:
                 result["output"] = self.loop.missing_result(place)
+            local += [*messages.pop(cast("list[int]", place)[0], ()), call, result]
         asked = [each["id"] for each in self._hosted_items if each["type"] == "mcp_approval_request"]
-        local = [item for _, call, result in self._calls.values() for item in (call, result)]
         return [*self._hosted_items, *map(self._hosted_response, asked), *local]
 
     def _hosted_response(self, request_id: str) -> dict[str, Any]:
@@ -189,7 +192,11 @@ class DurableCopies:
         self._replies += 1
         self._keep_if_final(stored["output"])
         if not self.final_reply:
-            self._hosted_items += _hosted_items(stored["output"])
+            messages = [] if self.has_guardrails else _plain_messages(stored["output"])
+            if hosted := _hosted_items(stored["output"]):
+                self._hosted_items += [*messages, *hosted]
+            else:
+                self._messages[self._replies] = messages
         calls = (at for at, item in enumerate(stored["output"]) if item.get("type") == "function_call")
         self.loop.tool_calls.expect(self._replies, calls)
         tally(self.usage, deserialize_usage(stored["usage"]))
@@ -334,6 +341,13 @@ class DurableCopies:
         is_approved = await self.loop.approve(self._places[call.id], call.name, _parsed(call.arguments), is_hosted=True)
         self._hosted_answers[call.id] = is_approved
         return {"approve": is_approved}
+
+
+def _plain_messages(output: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return a reply's messages without their ids, with which OpenAI would demand the reasoning before them."""
+    contents = (each.get("content") or () for each in output if each.get("type") == "message")
+    texts = ("".join(part.get("text") or "" for part in content) for content in contents)
+    return [{"role": "assistant", "content": text} for text in texts if text]
 
 
 def _hosted_items(output: list[dict[str, Any]]) -> list[dict[str, Any]]:

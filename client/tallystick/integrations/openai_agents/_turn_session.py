@@ -63,7 +63,7 @@ class TurnSession:
         A turn that is cut off is added as far as it has got. If a later execution gets further, it adds the rest.
         """
         self._has_ended |= not (tool_items or reply) or self._loop.has_begun("session/add", None)
-        items = self._items + _without(tool_items, self._items)
+        items = self._items + _without(tool_items, self._items, is_text_of_calls=True)
         if not any(each.get("role") == "assistant" for each in self._items[-1:]):
             items += reply
         if not self._has_ended:
@@ -122,19 +122,22 @@ def _with_closed_approvals(items: list[Any]) -> list[Any]:
     ]
 
 
-def _without(items: Iterable[Any], known: Iterable[Any]) -> list[Any]:
-    """Return the items beyond the known ones. Texts aren't compared, since a prompt or a result may have changed."""
+def _without(items: Iterable[Any], known: Iterable[Any], *, is_text_of_calls: bool = False) -> list[Any]:
+    """Return the items beyond the known ones. Texts aren't compared, since a prompt or a result may have changed.
+
+    Reasoning stays or goes with the item that follows it, as OpenAI demands. With `is_text_of_calls`, messages do too.
+    """
 
     def kind(item: Any) -> object:
         return item.get("role") or item.get("type"), item.get("call_id") or item.get("approval_request_id")
 
-    left, rest, reasoning = Counter(map(kind, known)), list[Any](), list[Any]()
+    left, rest, leading = Counter(map(kind, known)), list[Any](), list[Any]()
     for each in items:
-        if each.get("type") == "reasoning":  # OpenAI refuses it without the item that follows it.
-            reasoning.append(each)
+        if each.get("type") == "reasoning" or (is_text_of_calls and each.get("role") == "assistant"):
+            leading.append(each)
             continue
         left[kind(each)] -= 1
         if left[kind(each)] < 0:
-            rest += [*reasoning, each]
-        reasoning.clear()
+            rest += [*leading, each]
+        leading.clear()
     return rest
