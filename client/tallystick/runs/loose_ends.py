@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from tallystick.runs.replay import Call, Replay
 
 _LOSER: Final = "a loser of agent.first"
+_GRAPH_STEPS: Final = ("graph.begin", "graph.run", "graph.interrupt")
 
 logger = logging.getLogger(__name__)
 logger.addFilter(lambda _record: not is_dry_run())
@@ -80,9 +81,9 @@ class LooseEnds:
             if self._is_behind(call):
                 warn_of_skipped_cleanup(call, _LOSER)
             elif self._is_effect(call) and (call.has_returned or (call.has_outcome and not call.failure)):
-                _warn_of_cut(call, f"after {call.label} had had its effect, but before the code got the result")
+                _warn_of_cut(call, f"after {_shown(call)} had had its effect, but before the code got the result")
             elif self._has_had_effect and _is_about_to_work(call):
-                _warn_of_cut(call, f"after an effect, just before its call of {call.label} could begin")
+                _warn_of_cut(call, f"after an effect, just before its call of {_shown(call)} could begin")
 
     def note_running_steps(self) -> None:
         """Give each running step a note until it has ended, since a replay doesn't enter it to finish its cleanup.
@@ -97,7 +98,7 @@ class LooseEnds:
     def warn_of_second_cancel(self) -> None:
         """Warn if the cancel of the whole race has ended a call of this loser's cleanup."""
         if call := self._cut_cleanup:
-            _warn_of_cut(call, f"again, together with its whole race, during its call of {call.label}")
+            _warn_of_cut(call, f"again, together with its whole race, during its call of {_shown(call)}")
 
     def _is_own(self, call: Call) -> bool:
         return any(each.loose_ends is self for each in call.contestants)
@@ -135,6 +136,15 @@ def _is_about_to_work(call: Call) -> bool:
     return not call.began or (bool(call.step or call.once_per) and not (call.attempts or call.is_limited))
 
 
+def _is_of_graph(call: Call) -> bool:
+    return call.label in _GRAPH_STEPS and bool(call.step and call.step.step.identified_by == IN_LOOP)
+
+
+def _shown(call: Call) -> str:
+    """Return the name by which the user knows a call."""
+    return "run_graph" if _is_of_graph(call) else call.label
+
+
 def _unwinding(call: Call) -> str:
     return digest_of(["unwinding", call.key])
 
@@ -166,8 +176,9 @@ def warn_of_unused_answer(notes: Notes, name: str) -> None:
 
 def warn_of_skipped_cleanup(call: Call, cancelled: str) -> None:
     """Warn of an interrupted call. Making it again would repeat the effects of its own code after the cancel."""
+    where = "the graph's nodes and tools" if _is_of_graph(call) else "that call"
     warning = (
-        f"{cancelled} was cancelled while no worker was executing its call of {call.label}, so cleanup "
-        "inside that call may not have run. Check what it has left, and move its cleanup into the workflow"
+        f"{cancelled} was cancelled while no worker was executing its call of {_shown(call)}, so cleanup "
+        f"inside {where} may not have run. Check what it has left, and move its cleanup into the workflow"
     )
     _warn(call, warning)

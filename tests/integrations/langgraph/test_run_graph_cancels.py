@@ -108,3 +108,21 @@ async def test_a_blocking_tool_that_outlasts_a_deadline_leaves_a_warning(endpoin
     if not then_waits:
         async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(told):
             assert "has finished" in await (await client.agent("ann").start(told)).result()
+
+
+def test_a_cancel_of_a_suspended_tool_ends_its_question_and_warns_of_run_graph():
+    async def pay(amount: int) -> str:
+        """Ask before paying."""
+        return await tallystick.current_run().agent.ask("Sure?", id="sure")
+
+    async def scenario(_cluster, client):
+        async with client.worker(chat):
+            await has_status(run := await client.agent("ann").start(chat, "fail"), "waiting")
+            await run.cancel()
+            await has_status(run, "cancelled")
+        assert [each async for each in client.questions()] == []
+        (warning,) = (await run.info()).warnings
+        assert "its call of run_graph, so cleanup inside the graph's nodes and tools may not have run" in warning
+
+    deploy(bot(pay))
+    simulate(scenario)
