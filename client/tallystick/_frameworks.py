@@ -17,7 +17,7 @@ _SIGNALS: Final = {
         "ToolInputGuardrailTripwireTriggered", "ToolOutputGuardrailTripwireTriggered",
     ),
     "langgraph": ("GraphBubbleUp", "GraphRecursionError"),
-    "langchain": ("ModelCallLimitExceededError", "ToolCallLimitExceededError"),
+    "langchain": ("ModelCallLimitExceededError", "ToolCallLimitExceededError", "PIIDetectionError"),
     "langchain_core": ("ToolException",),
 }  # fmt: skip
 """By package, the exceptions with which frameworks steer or end a loop. They are named so that none is imported."""

@@ -42,6 +42,7 @@ from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, due_nodes, skips_node
+from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.limit_block import AROUND
@@ -176,6 +177,7 @@ class GraphTasks(BaseCallbackHandler):
         self.answers: Final = MissedAnswers(scope)
         self._unsaved: Callable[[str], UnsavedTurn] = lambda task: UnsavedTurn(scope.run.replay.notes, [turn, task])
         """The thread's state learns of a subagent's tool calls only when the task around them finishes."""
+        self._text = GraphText(scope, turn)
         self._order = StartOrder(scope.run.replay.notes)
         self._arguments: dict[str, list[Start]] = {}
         """By the `ns` of a task, the arguments of its `@task` calls."""
@@ -405,6 +407,8 @@ class GraphTasks(BaseCallbackHandler):
             reply, part.used = response.generations[0][0], None
             if not part.has_tokens:
                 self.on_llm_new_token(reply.text, run_id=run_id)
+            if part.has_tokens:
+                self._on_loop(partial(self._text.note, part.scope.inside, str(reply.text), part.ns))
             message = getattr(reply, "message", None)
             if not part.is_in_step and (task := self._parts.get(part.ns)):
                 task.asked_for.update(each["id"] for each in getattr(message, "tool_calls", ()))
@@ -621,10 +625,17 @@ class GraphTasks(BaseCallbackHandler):
                 if is_kept and isinstance(error, Exception):
                     note = self._add("error", part.task, error=stored_error(error))
                     part.outer.failures.add(error, [note], is_waiting=False)
-                if has_failed and scope.attempt:
-                    self._execution.control.output.begin_attempt(scope, 0)  # This withdraws its text.
+                if has_failed:
+                    self._withdraw_text(part, with_replies=not is_cancel)
 
         self._on_loop(end)
+
+    def _withdraw_text(self, part: Part, *, with_replies: bool) -> None:
+        """Withdraw the text of a failed part, and that of the model calls that its next attempt would repeat."""
+        for each in (part, *(call for call in [*part.results] if with_replies and call.has_tokens)):
+            if each.scope.attempt:
+                self._execution.control.output.begin_attempt(each.scope, 0)
+                self._text.forget(each.scope.inside)
 
     def _finish_counting(self, part: Part, error: BaseException | None) -> None:
         if error is not None and part.used and part.is_admitted:

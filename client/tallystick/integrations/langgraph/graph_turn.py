@@ -67,6 +67,7 @@ from tallystick.integrations.langgraph.graph_tasks import (
     check_subgraph,
     check_task_call,
 )
+from tallystick.integrations.langgraph.graph_text import GUARDRAILS, GraphText, is_in_guardrail
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
 from tallystick.runs.current import CURRENT
@@ -104,6 +105,9 @@ async def run_graph(
     """Run one turn of a compiled graph in a workflow, and return the graph's output.
 
     A finished task of the graph isn't repeated after a crash. Interrupts become questions and suspend the run.
+
+    The tokens of models go to the run's output. When the graph ends, fails or is interrupted, that text is made to
+    agree with the replies that the turn has added to `messages`. A graph that adds none keeps its streamed text.
 
     Example:
         @tallystick.workflow
@@ -196,6 +200,8 @@ class _Turn:
         self._execution = cast("Execution", scope.run.execution)
         self._home: list[Any] = [scope.inside, loop.id]
         """The step and the loop in which the turn began. After `keep`, they are those of the earlier code."""
+        self._opened = loop
+        """Only this loop may emit text, also if a renamed graph continues in a copy of it."""
         self._name = ""
         self._checked_answers: dict[str, int] = {}
         self._saver = parts_of(saver).for_workflow(self._before_write, check_subgraph, self._checked_answers)
@@ -362,6 +368,7 @@ class _Turn:
                 if tasks.permits:
                     await tasks.permits.wait_for_threads()
                 if not isinstance(error, LateModelError):
+                    await self._revise_text_after(error, tasks, given)
                     if not await self._pause(pause, error, tasks, failures, self._checkpoints - first):
                         raise
                     timed_out.clear()
@@ -378,7 +385,27 @@ class _Turn:
         self._check_own(state.metadata or {}, may_be_edited=True)
         if state.next and not asked:
             raise _breakpoint_error()
+        await self._revise_text(state, given)
         return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked}
+
+    async def _revise_text(self, state: StateSnapshot, given: object, *, is_rejected: bool = False) -> None:
+        async def start() -> object:
+            return (await self._state(self._start)).values if self._start else {}
+
+        if "messages" in self._graph.output_channels and not self._loop.is_subagent:
+            has_guardrails = any(name.endswith(GUARDRAILS) for name in self._graph.nodes)
+            text = GraphText(self._scope, self._name)
+            await text.revise(self._opened, state, start, given, has_guardrails=has_guardrails, is_rejected=is_rejected)
+
+    async def _revise_text_after(self, error: Exception, tasks: GraphTasks, given: object) -> None:
+        if (failed := tasks.failed.get(id(error))) and not self._execution.suspension.over.done():
+            try:
+                state = await self._state()
+            except TallystickError:
+                raise
+            except Exception:  # noqa: BLE001 - a reducer refuses a task's writes, which mustn't hide the first error
+                return
+            await self._revise_text(state, given, is_rejected=is_in_guardrail(failed[1].ns))
 
     async def _check_changed(
         self, asked: list[_Asked], needed: Mapping[str, _Asked], answers: Mapping[str, list[_Answer]]

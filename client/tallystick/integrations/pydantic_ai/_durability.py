@@ -22,6 +22,7 @@ from pydantic_ai.messages import (
     AgentStreamEvent,
     ModelRequest,
     ModelResponse,
+    NativeToolCallPart,
     PartDeltaEvent,
     PartStartEvent,
     RetryFeedbackPart,
@@ -39,10 +40,12 @@ from pydantic_ai.usage import RunUsage
 
 from tallystick._model.json import JSON
 from tallystick._util.shield import shield
+from tallystick.errors import TallystickError
 from tallystick.integrations import _loops
 from tallystick.integrations._late_results import ToolThreads, as_job
 from tallystick.integrations._loop_ends import is_cut_for_good
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
+from tallystick.integrations._reply_text import ReplyText
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._streams import counted_if_cut, metered
 from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn
@@ -70,6 +73,8 @@ class _AgentRun:
     is_run_stream: bool = False
     has_tool_calls: bool = False
     final_reply: ModelResponse | None = None
+    text: ReplyText | None = None
+    """That of the last reply, while a hook or validator can still change or reject it."""
     late_results: list[ToolReturnPart] = field(default_factory=list)
     tool_places: dict[str, JSON] = field(default_factory=dict)
     """By their ids, the places of the last reply's tool calls that the agent has reached."""
@@ -199,8 +204,14 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                     error, lambda stored: stored and stored["kind"] in ("model_retry", "validation_error")
                 )
                 raise
+            except Exception as error:
+                if running.text and not isinstance(error, TallystickError):
+                    await running.text.revise("")
+                raise
             finally:
                 _RUNNING.set(around)
+            if running.text:
+                await running.text.revise(_final_text(result))
             if around is None and ctx.usage.requests > counted.requests:
                 warn_once(
                     f"the usage of agent {self.name!r} has requests from elsewhere. If a subagent has made them, give "
@@ -225,6 +236,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         """Pydantic AI documents that only `run_stream` calls this hook before `wrap_node_run`."""
         if (running := _RUNNING.get()) and not running.has_wrapped_node:
             running.is_run_stream = True
+        if running:
+            await _follow_text(running, node, ctx.run_step)
         return await super().before_node_run(ctx, node=node)
 
     async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> ModelResponse:
@@ -364,6 +377,8 @@ class _Step:
             loop.tool_calls.expect(ctx.run_step, range(len(reply.tool_calls)))
             if running := _RUNNING.get():
                 running.has_tool_calls, running.tool_places = bool(reply.tool_calls), {}
+                if running.text and running.loop is loop and isinstance(kind, durable.ModelRequestId):
+                    running.text.add(label, place, reply.text or "")
         _loops.tally(ctx.usage, added)
         return result
 
@@ -409,6 +424,28 @@ def _keep_if_final(ctx: RunContext[Any], reply: ModelResponse | None) -> None:
     if running := _RUNNING.get():
         is_final = reply is not None and reply.text and not (reply.tool_calls or _has_model_hooks(ctx))
         running.final_reply = reply if is_final else None
+
+
+async def _follow_text(running: _AgentRun, node: Any, step: int) -> None:
+    """Give the output the text of each reply as the hooks around the model have left it."""
+    loop = running.loop
+    if Agent.is_model_request_node(node) and loop.scope and not loop.is_subagent:
+        running.text = ReplyText(loop, loop.scope, step)
+    elif Agent.is_call_tools_node(node) and running.text:
+        await running.text.revise(node.model_response.text or "")
+        if node.model_response.tool_calls:
+            running.text = None
+
+
+def _final_text(result: AgentRunResult[Any]) -> str:
+    """Return the text of the last reply, or the string that validators and hooks have made of it."""
+    reply, text = result.response, result.response.text or ""
+    if reply.tool_calls or not isinstance(result.output, str):
+        return text
+    # The output leaves out what the model has said before it used one of the provider's own tools.
+    parts = [*takewhile(lambda each: not isinstance(each, NativeToolCallPart), reversed(reply.parts))]
+    is_unchanged = result.output == "".join(each.content for each in parts[::-1] if isinstance(each, TextPart))
+    return text if is_unchanged else result.output
 
 
 async def _complete(turn: OpenTurn, running: _AgentRun) -> None:

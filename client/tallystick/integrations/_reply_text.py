@@ -1,0 +1,56 @@
+"""Replaces the text of a model's reply in the run's output after a guardrail has changed it."""
+
+from __future__ import annotations
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick._rpc.calls import REFUSE_WRITE
+from tallystick.integrations._loops import Loop, first_call_name
+from tallystick.runs.identity import call_digest, call_name
+from tallystick.runs.notes import BEGUN
+from tallystick.runs.scope import Scope, outside_runs
+from tallystick.workflows.execution import execution_of
+
+
+async def replace_texts(loop: Loop, scope: Scope, texts: dict[str, str]) -> None:
+    """Replace the output of the calls with these names, and wait until that is stored."""
+    if execution := execution_of(scope):
+        for name, text in texts.items():
+            with (call := Scope(scope.run, name)).entered():
+                loop.emit(text)  # The first value of an attempt withdraws the earlier ones.
+            if not text:
+                execution.control.output.begin_attempt(call, 1)
+        await execution.control.output.flush_all()
+
+
+class ReplyText:
+    """The text of one reply in a loop that each replay passes through again.
+
+    A note stands for each revision, so that a replay sends nothing. With a step, a changed hook could hold the run.
+    """
+
+    def __init__(self, loop: Loop, scope: Scope, step: int) -> None:
+        self._loop, self._scope, self._revisions = loop, scope, 0
+        self._name = first_call_name("reply", step, scope.inside, loop.id)
+        """Identifies the reply in the output if a hook makes it without calling the model."""
+        self._calls: dict[str, str] = {}
+
+    def add(self, label: str, place: JSON, text: str) -> None:
+        """Record what the last model call has emitted. A hook may make several calls for one reply."""
+        digest = call_digest(label, self._scope.inside, {"loop": self._loop.id, "place": place})
+        self._calls[call_name(self._scope.run.name, label, digest, self._scope.counts.lowest_free(digest) - 1)] = text
+
+    async def revise(self, text: str) -> None:
+        """Leave only this text of the reply in the output."""
+        scope, notes, names = self._scope, self._scope.run.replay.notes, [*self._calls] or [self._name]
+        if not (execution := execution_of(scope)) or execution.suspension.over.done() or REFUSE_WRITE.get():
+            return
+        self._revisions += 1
+        note = notes.get(BEGUN, key := digest_of(["revision", names[-1], self._revisions]))
+        shown = note.value["text"] if note else digest_of("".join(self._calls.values()))
+        self._calls = {**dict.fromkeys(names, ""), names[-1]: text}
+        if shown != digest_of(text):
+            with execution.suspension.calling(scope), scope.order.looking(), outside_runs():
+                await replace_texts(self._loop, scope, self._calls)
+                notes.replace(BEGUN, key, {"text": digest_of(text)})
+                await notes.write()
