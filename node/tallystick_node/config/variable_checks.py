@@ -22,9 +22,11 @@ _ALIKE: Final = 0.8
 """Minimum similarity (`difflib` ratio) of a misspelled name."""
 
 _OF_CLIENTS: Final = frozenset(
-    ("ACTOR", "COMMAND", "COMPLETE", "CONFIG", "ENDPOINTS", "NAMESPACE", "TIMEOUT", "TOKEN_FILE", "TRANSPORT")
+    ("ACTOR", "COMPLETE", "CONFIG", "ENDPOINTS", "NAMESPACE", "TIMEOUT", "TOKEN_FILE", "TRANSPORT")
 ) | {"RECOVERY_PASSPHRASE", "STORE_KEY", "STORE_OLD_KEY", "STORE_RECOVERY_KEY"}
-"""Variables of the command line and of examples."""
+"""Variables of the command line."""
+
+_OF_EXAMPLES: Final = "TALLYSTICK_COMMAND"
 
 _OF_KUBERNETES: Final = re.compile(
     r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)"
@@ -38,9 +40,14 @@ def without_quotes(environment: Mapping[str, str]) -> dict[str, str]:
     Shells remove such quotes, but `docker run --env-file`, for example, does not.
 
     Raises:
-        ConfigError: a value has a quote at only one end.
+        ConfigError: a variable that Tallystick reads has a quote at only one end.
     """
-    return {name: _unquoted(name, value) for name, value in environment.items() if _is_ours(name)}
+    of_others = {*_unknown(environment), _OF_EXAMPLES}
+    return {
+        name: _unquoted(name, value, may_refuse=name not in of_others)
+        for name, value in environment.items()
+        if _is_ours(name)
+    }
 
 
 def check_names(environment: Mapping[str, str], of_keys: Collection[str] = ()) -> None:
@@ -65,7 +72,7 @@ def unknown_names(environment: Mapping[str, str]) -> list[str]:
 def _unknown(environment: Mapping[str, str]) -> Iterator[str]:
     known = {setting.variable for setting in SETTINGS} | {ENVIRONMENT_PREFIX + name for name in _OF_CLIENTS}
     for name, value in environment.items():
-        if not value or not _is_ours(name) or name in known or name == TEST_MACHINE:
+        if not value or not _is_ours(name) or name in known or name in (TEST_MACHINE, _OF_EXAMPLES):
             continue
         if _OF_KUBERNETES.fullmatch(name[len(ENVIRONMENT_PREFIX) :]) is None:
             yield name
@@ -86,10 +93,10 @@ def _most_similar(rest: str) -> str | None:
     return names[near[0]] if near else None
 
 
-def _unquoted(name: str, value: str) -> str:
+def _unquoted(name: str, value: str, *, may_refuse: bool) -> str:
     text = value.strip()
-    if not text.startswith(_QUOTES) and not text.endswith(_QUOTES):
-        return value
-    if len(text) == 1 or text[0] != text[-1]:
+    if len(text) > 1 and text.startswith(_QUOTES) and text[0] == text[-1]:
+        return text[1:-1]
+    if may_refuse and (text.startswith(_QUOTES) or text.endswith(_QUOTES)):
         raise ConfigError(name, "has a quote at only one end of its value; remove it")
-    return text[1:-1]
+    return value

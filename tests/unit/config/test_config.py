@@ -10,7 +10,7 @@ import pytest
 from tallystick_node.config import loading
 from tallystick_node.config.settings import SETTINGS
 from tallystick_node.config.values import ArchiveSetting, ConfigError, Member, NodeConfig, S3Location
-from tallystick_node.config.variable_checks import unknown_names
+from tallystick_node.config.variable_checks import unknown_names, without_quotes
 
 MINIMAL: dict[str, object] = {"node_id": "a", "data_folder": "/data"}
 THREE = ("a=127.0.0.1:7421,127.0.0.1:7420", "b=127.0.0.1:7431,127.0.0.1:7430", "c=127.0.0.1:7441,127.0.0.1:7440")
@@ -157,6 +157,13 @@ def test_variables_of_others_are_let_be() -> None:
     }
     assert loading.load(MINIMAL, others) == load()
     assert unknown_names(others) == ["TALLYSTICK_HOME", "TALLYSTICK_VERSION"]
+
+
+@pytest.mark.parametrize("name", ["TALLYSTICK_COMMAND", "TALLYSTICK_GREETING"])
+def test_a_variable_of_another_program_may_end_with_a_quote(name):
+    variables = {name: "echo 'hello'"}
+    assert without_quotes(variables) == variables
+    assert loading.load(MINIMAL, variables) == load()
 
 
 def test_quotes_around_a_variables_value_are_taken_off() -> None:
