@@ -11,6 +11,11 @@ import gc
 import pytest
 
 
+def pytest_configure(config):
+    # Hypothesis asks the collector who refers to its own generator, and isn't told of a referrer that is frozen.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
     gc.disable()

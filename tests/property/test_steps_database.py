@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
@@ -213,8 +214,9 @@ def compare(database: Database, model: Model) -> None:
 @given(st.lists(INTENTS, min_size=10, max_size=50), st.data())
 @SETTINGS
 def test_equals_the_model_however_batched(intents: list[Intent], data: st.DataObject) -> None:
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as opened:  # Hypothesis can end an example at any draw.
         database = Database.open(Path(folder) / "one.db", state_cache_bytes=0)
+        opened.callback(database.close)
         model = Model()
         history: list[AnyCommand] = []
         singly: list[Applied] = []
@@ -230,6 +232,7 @@ def test_equals_the_model_however_batched(intents: list[Intent], data: st.DataOb
             compare(database, model)
         verify(database._sql)
         other = Database.open(Path(folder) / "other.db")
+        opened.callback(lambda: other.close())
         together: list[Applied] = []
         while other.applied_index < len(history):
             first = other.applied_index
@@ -244,5 +247,3 @@ def test_equals_the_model_however_batched(intents: list[Intent], data: st.DataOb
         assert together == singly
         assert other.digest == database.digest
         assert rows_digest(other.path) == rows_digest(database.path)
-        other.close()
-        database.close()
