@@ -544,6 +544,22 @@ class LoopChecks(SubagentLimits):
             execute(body)
         assert list(world.bank.values()) == [9, 9, -5]
 
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("changed", ["instructions", "prompt"])
+    def test_equal_turns_continue_across_a_deploy_and_its_rollback(self, changed):
+        versions = ["a", "b", "a"]
+
+        async def body(agent):
+            world.prompt, text = (versions[0], "hi") if changed == "instructions" else ("Sell.", versions[0])
+            replies = [await self.say(text)]
+            for _ in range(2):
+                await agent.ask("Again?")
+                replies.append(await self.say(text))
+            return replies
+
+        expected = ["done: hi"] * 3 if changed == "instructions" else ["done: a", "done: b", "done: a"]
+        assert execute(body, [True, True], lambda: versions.pop(0)) == expected
+
     def test_loops_keep_their_results_if_a_prompt_changes_or_one_with_a_key_is_inserted(self):
         versions = iter([[("a", None), ("a", None)], [("new", 1), ("b", None), ("a", None)]])
 

@@ -365,14 +365,22 @@ def first_call_name(label: str, place: JSON, inside: str, loop_id: JSON) -> str:
 
 
 class _Series:
-    """The loops of one agent in a scope that have no key. A note has the digests of what each one was given."""
+    """The loops of one agent in a scope that have no key. A note has the digests of what each one was given.
+
+    After a deploy, a replay may give stored loops the same as it gives a new one. The new loop's note lists them as
+    "shared", so that the next replay doesn't take them for that loop.
+    """
 
     def __init__(self, scope: Scope, name: str) -> None:
         self._name = name
         self._tasks: dict[str, ref[object]] = {}
         self._stored: list[dict[str, str]] = []
+        self._shared: set[tuple[int, str]] = set()
+        self._changed: dict[str, list[int]] = {}
+        """By a digest, the counts of the stored loops that have got it, until a note lists them."""
         while note := scope.run.replay.notes.get(BEGUN, digest_of([scope.id, name, len(self._stored) + 1])):
             self._stored.append(note.value["given"])
+            self._shared.update((count, digest) for count, digest in note.value.get("shared", ()))
         self._unmatched = Counter(digest for each in self._stored for digest in each.values())
 
     def is_in_other_task(self, task: object, contestants: tuple[Contestant, ...]) -> bool:
@@ -385,15 +393,22 @@ class _Series:
         self._unmatched.subtract(digest for each in self._stored[first - 1 : end - 1] for digest in each.values())
 
     def has_moved(self, scope: Scope, count: int, topic: str, digest: str) -> bool:
-        """Take one thing that a loop was given, and return whether an earlier execution gave it to another loop."""
+        """Take one thing that a loop was given, and return whether an earlier execution gave it only to other loops."""
         if count <= len(self._stored) and self._stored[count - 1].get(topic) == digest:
             self._unmatched[digest] -= 1
+        elif (count, digest) in self._shared:
+            return False
         elif self._unmatched[digest] > 0:
             return True
         elif count > len(self._stored):
             notes, key = scope.run.replay.notes, digest_of([scope.id, self._name, count])
-            given = note.value["given"] if (note := notes.get(BEGUN, key)) else {}
-            notes.replace(BEGUN, key, {"given": {**given, topic: digest}})
+            noted = note.value if (note := notes.get(BEGUN, key)) else {}
+            value: dict[str, Any] = {"given": {**noted.get("given", {}), topic: digest}}
+            if shared := [*noted.get("shared", ()), *([each, digest] for each in self._changed.pop(digest, ()))]:
+                value["shared"] = shared
+            notes.replace(BEGUN, key, value)
+        else:
+            self._changed.setdefault(digest, []).append(count)
         return False
 
 
