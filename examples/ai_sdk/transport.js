@@ -75,6 +75,7 @@ export class TallystickTransport {
       };
       const handlers = {
         value({ step, value }) {
+          if (step) endText("");  // The workflow's later text follows this step's.
           if (!texts.has(step)) put({ type: "text-start", id: step, providerMetadata: { tallystick: { step } } });
           texts.add(step);
           put({ type: "text-delta", id: step, delta: value });

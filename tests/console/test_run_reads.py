@@ -220,6 +220,13 @@ def test_output_drops_the_text_of_a_repeated_step_and_keeps_only_its_end(monkeyp
     assert (add("VALUE", "a", b'"0123456789ab"'), output.usage) == ("…23456789ab", {"a": {"n": 3}})
 
 
+def test_output_keeps_the_text_of_a_workflow_around_that_of_its_step():
+    output = Output()
+    for step, attempt, value in [("x", 0, b'"hello"'), ("a", 1, b'"one"'), ("y", 0, b'"bye"'), ("z", 0, b'"!"')]:
+        output.add(workflow_pb2.OutputEvent(kind="OUTPUT_KIND_VALUE", step=step, attempt=attempt, value=value))
+    assert output.text == "hello\n\none\n\nbye!"
+
+
 def test_a_list_of_messages_is_a_conversation_whose_tool_calls_stay_together():
     messages = [
         {"role": "user", "content": "Hi"},

@@ -74,6 +74,16 @@ def test_a_page_of_another_site_gets_each_event_once_while_nginx_answers_with_50
                 assert "a proxy has decoded" in http.get("/decoding/v1/agents/browser%2Fbob/state").json()["advice"]
 
 
+def test_the_script_of_the_manual_shows_text_in_the_order_of_emission(browser):
+    (block,) = [block for block in blocks(HTTP_PAGE) if block.file == "follow.js"]
+    events = [("value", "", 1), ("value", "a", 0), ("reset", "a", 0), ("value", "a", 2), ("value", "", 3)]
+    frames = [f'event: {kind}\ndata: {{"step": "{step}", "value": "{text}"}}\n\n' for kind, step, text in events]
+    script = f"async (stream) => {{ const token = '', fetch = async () => new Response(stream); {block.text} }}"
+    with browser.new_page() as page:
+        page.evaluate(script, "".join(frames) + "event: end\ndata: {}\n\n")
+        expect(page.locator("body")).to_have_text("123")
+
+
 def serve(programs, *arguments):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         programs.start("uvicorn", *arguments, "--fd", str(listener.fileno()), pass_fds=[listener.fileno()])

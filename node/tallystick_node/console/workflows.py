@@ -9,6 +9,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 from typing import Any, Final, cast
 
 from tallystick import JSON, Client, RunInfo, RunStatus
@@ -111,10 +112,10 @@ class Output:
 
     @property
     def text(self) -> str:
-        """The values as one text, in which each step has a paragraph."""
-        paragraphs: defaultdict[str, str] = defaultdict(str)
-        for step, piece in self._pieces:
-            paragraphs[step] += piece
+        """The values as one text, in which each step has a paragraph, and the workflow's own text lies between them."""
+        paragraphs: defaultdict[str | int, str] = defaultdict(str)
+        for position, (step, pieces) in enumerate(groupby(self._pieces, key=lambda each: each[0])):
+            paragraphs[step or position] += "".join(piece for _, piece in pieces)
         return "…" * self._is_cut + "\n\n".join(each.rstrip("\n") for each in paragraphs.values())
 
     def add(self, event: workflow_pb2.OutputEvent) -> None:
