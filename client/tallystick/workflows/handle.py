@@ -190,6 +190,9 @@ class RunHandle(Generic[ResultT]):
     async def resolve(self, decision: Literal["keep", "repeat"], *, call: str | None = None) -> None:
         """Let a held run continue. Its `RunInfo.detail` says which effect it would repeat with other arguments.
 
+        Neither decision withdraws text. If the new code has replaced a step that emits text, or renamed an agent, the
+        run's output keeps both the earlier and the new text, so it may describe an effect that never happened.
+
         Example:
             async for held in client.runs(status="held"):
                 await client.agent(held.agent).get_run(held.id).resolve("keep")

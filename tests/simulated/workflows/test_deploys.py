@@ -653,3 +653,21 @@ async def test_a_hold_interrupts_a_step_that_outlasts_its_wait(cluster, client, 
         await run.resolve("keep")
         assert await run.result(timeout_s=60) == ["new", "old"]
     assert "waits until the same call" not in caplog.text
+
+
+@simulated()
+async def test_a_hold_says_that_the_output_keeps_the_text_of_a_replaced_step(cluster, client):
+    @tallystick.step
+    async def speak(prompt):
+        await tallystick.emit(prompt)
+        return prompt
+
+    async def body(_agent):
+        return await pay(7, await speak(code.prompt))
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        assert "output keeps both" in (await is_held(run)).detail
+        await run.resolve("keep")
+        assert await run.result() == "old"
+    assert [each.value async for each in run.output() if each.kind != "end"] == ["old", "new"]
