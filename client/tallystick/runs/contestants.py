@@ -97,6 +97,11 @@ def contestants_around(scope: Scope) -> tuple[Contestant, ...]:
     return tuple(each for each in _CONTESTANTS.get() if each.scope in scope.chain)
 
 
+def unbeaten_contestants() -> tuple[Contestant, ...]:
+    """Return the contestants that the calling code belongs to, unless they have lost in any execution."""
+    return tuple(each for each in _CONTESTANTS.get() if not (each.is_stopped or each.has_lost))
+
+
 def contestants_of(scope: Scope, task: object) -> tuple[Contestant, ...]:
     """Return the contestant that this task runs, then the one that awaits its race, and so on."""
     found = []

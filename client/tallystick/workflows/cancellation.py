@@ -415,6 +415,7 @@ class Cancellation:
             if self.early:
                 self.early.warn_if_early()
             self._note_place(list(self._open))
+            self._suspension.expect_cancel()  # Only the first time, or a shielded wait could wake the run for ever.
         elif not (is_same_place or self._is_stopped or (self._to_reach and self._to_reach <= self._held.keys())):
             self._warn_of_other_place()
         self.is_delivered = self._suspension.knows_cancel = True

@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 from tallystick._model.digests import digest_of
 from tallystick.errors import Reason, StaleOwner, TallystickError, Unavailable, Undecided
 from tallystick.leases.lease import ClaimedLease
+from tallystick.runs.contestants import Contestant, unbeaten_contestants
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.notes import Notes
@@ -52,6 +53,7 @@ class Wait:
         around: the permits of the blocks that can continue when it is over.
         can_move: says whether a stopping worker may suspend the run in spite of `is_inside`.
         inner_call: the call itself, if a step or a tool makes it.
+        contestants: those of `Agent.first` around it that had not lost when it began.
     """
 
     call: str
@@ -68,6 +70,7 @@ class Wait:
     around: tuple[object, ...] = field(default_factory=AROUND.get)
     can_move: Callable[[], bool] | None = None
     inner_call: Call | None = None
+    contestants: tuple[Contestant, ...] = field(default_factory=unbeaten_contestants)
 
 
 class Suspension:
@@ -119,6 +122,7 @@ class Suspension:
         self._readers = 0
         self._behind_blocks = 0
         self._inner_waits: set[Wait] = set()
+        self._waits_at_cancel: set[Wait] = set()
         self._in_steps: dict[Scope, asyncio.Task[Any]] = {}
         self._async_steps: set[Scope] = set()
         self._open_loops: dict[object, int] = {}
@@ -167,6 +171,10 @@ class Suspension:
         self._inner_waits = set(filter(self._keeps_worker, self._inner_waits))
         self.unpark()
         self._changed()
+
+    def expect_cancel(self) -> None:
+        """Let the node wake the run if it is suspended in one of its present waits, which a cancel has yet to reach."""
+        self._waits_at_cancel = set(self.waits)
 
     def abandon(self) -> None:
         """Stop the code, also in the middle of its steps. The run is recovered once its lease has ended."""
@@ -437,6 +445,7 @@ class Suspension:
             is_at_work = True  # It is handed back, and has to wait for its permits on another worker.
         # The request is made now, since a cancel or another call may come before the task begins.
         waits = list(self.waits)
+        is_at_work |= any(each.is_stopped for wait in waits for each in wait.contestants)  # Its cancel is on its way.
         times = [max(1, wait.until_unix_ms) for wait in waits if wait.until_unix_ms is not None]
         self.suspend(
             wake_unix_ms=1 if self._held or is_at_work else min(times, default=0),
@@ -446,7 +455,7 @@ class Suspension:
             runs=list({number: None for wait in waits for number in wait.runs}),
             ends=min((wait.ends for wait in waits if wait.runs), default=0),  # No wait can be over after fewer.
             wakes_on_failure=any(wait.wakes_on_failure for wait in waits),
-            knows_cancel=self.knows_cancel,
+            knows_cancel=self.knows_cancel and self._waits_at_cancel.isdisjoint(waits),
         )
 
     def _stay_awake(self) -> None:
