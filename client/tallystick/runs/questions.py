@@ -99,10 +99,14 @@ class Question:
 
     @property
     def tools(self) -> frozenset[str]:
-        """The names of the tools whose calls a framework wants to have approved. LangChain may ask for several at once.
+        """The names of the tools whose calls a framework wants to have approved.
 
-        It is empty for other questions, and for those that are encrypted or too large to show. So name the tools that
-        someone may approve, rather than those that she may not.
+        LangChain asks about all such calls of one reply in one question. The policy below therefore hides a question
+        that also has another tool, and someone else has to answer it. To allow any mix of several tools, test that
+        the set is a subset of them and isn't empty.
+
+        The set is empty for other questions, and for those that are encrypted or too large to show. So name the tools
+        that someone may approve, rather than those that she may not.
 
         Example:
             Policy(..., answer=lambda request, question: question.tools == {"change_address"})
