@@ -34,19 +34,24 @@ class ReplyText:
         self._name = first_call_name("reply", step, scope.inside, loop.id)
         """Identifies the reply in the output if a hook makes it without calling the model."""
         self._calls: dict[str, str] = {}
+        self._label = self._digest = ""
 
-    def add(self, label: str, place: JSON, text: str) -> None:
-        """Record what the last model call has emitted. A hook may make several calls for one reply."""
-        digest = call_digest(label, self._scope.inside, {"loop": self._loop.id, "place": place})
-        self._calls[call_name(self._scope.run.name, label, digest, self._scope.counts.lowest_free(digest) - 1)] = text
+    def begin(self, label: str, place: JSON) -> None:
+        """Record that a model call begins. A hook may make several calls for one reply."""
+        self._label = label
+        self._digest = call_digest(label, self._scope.inside, {"loop": self._loop.id, "place": place})
+
+    def add(self, text: str) -> None:
+        """Record what that call has emitted."""
+        count = max(1, self._scope.counts.lowest_free(self._digest) - 1)
+        self._calls[call_name(self._scope.run.name, self._label, self._digest, count)] = text
 
     async def revise(self, text: str) -> None:
         """Leave only this text of the reply in the output."""
         scope, notes, names = self._scope, self._scope.run.replay.notes, [*self._calls] or [self._name]
         if not (execution := execution_of(scope)) or execution.suspension.over.done() or REFUSE_WRITE.get():
             return
-        self._revisions += 1
-        note = notes.get(BEGUN, key := digest_of(["revision", names[-1], self._revisions]))
+        note = notes.get(BEGUN, key := digest_of(["revision", names[-1], self._revisions + 1]))
         shown = note.value["text"] if note else digest_of("".join(self._calls.values()))
         self._calls = {**dict.fromkeys(names, ""), names[-1]: text}
         if shown != digest_of(text):
@@ -54,3 +59,17 @@ class ReplyText:
                 await replace_texts(self._loop, scope, self._calls)
                 notes.replace(BEGUN, key, {"text": digest_of(text)})
                 await notes.write()
+        self._revisions += 1
+
+    def withdraw(self) -> None:
+        """Withdraw a reply that is cut off before its checks have ended. In a retry, `revise` brings it back."""
+        scope, notes = self._scope, self._scope.run.replay.notes
+        if not (execution := execution_of(scope)) or execution.suspension.over.done() or REFUSE_WRITE.get():
+            return
+        if self._digest:
+            self.add("")
+        if names := [*self._calls]:
+            for name in names:
+                execution.control.output.begin_attempt(Scope(scope.run, name), 1)
+            key, later = (digest_of(["revision", names[-1], self._revisions + ahead]) for ahead in (1, 2))
+            notes.replace(BEGUN, key, {"text": None}, filter(None, [notes.get(BEGUN, later)]))

@@ -1,19 +1,22 @@
 """The text that remains in the output is the text that the turn has ended up with."""
 
+import asyncio
 from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
 from langchain.agents import create_agent
 from langchain.agents import middleware as hooks
+from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, RemoveMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
 from tallystick.integrations.langgraph import run_graph
-from tests.integrations.durable_scenario import INPUT_TOKENS
+from tests.integrations.durable_scenario import INPUT_TOKENS, pay
 from tests.integrations.langgraph.test_run_graph import Model, refund
 from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.unchecked_replies import UncheckedReplies, cut_off
 
 pytestmark = pytest.mark.slow
 
@@ -136,3 +139,54 @@ def test_the_replies_around_an_approval_keep_their_order(middleware):
 
     text = shown(create_agent(Talkative(), [refund], middleware=[middleware]), answers=[False])
     assert text.replace("[REDACTED_WORD]", "**") == "** 1.** 3."
+
+
+class TestAfterModel(UncheckedReplies):
+    hook = staticmethod(hooks.after_model)
+
+    async def turn(self, agent, text, check_s):
+        async def check(state, _runtime):
+            await asyncio.sleep(check_s if state["messages"][-1].text else 0)
+
+        graph = create_agent(Model(), [pay], middleware=[self.hook(check)])
+        return str(await run_graph(agent, graph, {"messages": [text]}))
+
+
+class TestAfterAgent(TestAfterModel):
+    hook = staticmethod(hooks.after_agent)
+
+
+class Counting(Model):
+    async def parts(self, messages):
+        count = int(messages[-1].text[-1]) + 1
+        yield f"done {count}."
+        if count < 3:
+            yield SimpleNamespace(id=str(count), name="pay", arguments={"amount": count})
+
+
+@pytest.mark.parametrize("middleware", [hooks.after_model(scrub), pii("redact")])
+def test_checked_replies_stay_when_the_budget_ends(middleware):
+    graph = create_agent(Counting(), [pay], middleware=[middleware])
+    text, _ = cut_off(lambda agent: run_graph(agent, graph, {"messages": ["0"]}), replies=2)
+    assert text in ("** 1.", "[REDACTED_WORD] 1.[REDACTED_WORD] 2.")
+
+
+@pytest.mark.parametrize(
+    ("middleware", "text"), [(hooks.HumanInTheLoopMiddleware({}), "half"), (hooks.after_model(scrub), "")]
+)
+def test_partial_text_stays_after_a_stop_unless_it_needs_a_check(middleware, text):
+    class Stuck(Model):
+        async def parts(self, _messages):
+            yield "half"
+            await asyncio.sleep(100)
+
+    graph = create_agent(Stuck(), middleware=[middleware])
+    assert cut_off(lambda agent: run_graph(agent, graph, {"messages": ["hi"]}))[0] == text
+
+
+@pytest.mark.parametrize(("guardrails", "word"), [([], "done"), ([hooks.after_model(scrub)], "**")])
+def test_summarized_replies_stay_in_their_checked_form(guardrails, word):
+    model = FakeListChatModel(responses=["summary"])
+    summarize = hooks.SummarizationMiddleware(model, trigger=("messages", 5), keep=("messages", 2))
+    graph = create_agent(Counting(), [pay], middleware=[summarize, *guardrails])
+    assert shown(graph, turns=2, messages=["0"]) == f"{word} 1.{word} 2.{word} 3." * 2

@@ -1,5 +1,6 @@
 """The text that remains in the output is the text that the turn has ended up with."""
 
+import asyncio
 from contextlib import suppress
 from dataclasses import replace
 
@@ -10,8 +11,10 @@ from pydantic_ai.exceptions import SkipModelRequest
 from pydantic_ai.models.test import TestModel
 
 import tallystick
-from tallystick.integrations.pydantic_ai import TallystickDurability
+from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.pydantic_ai import test_durable
+from tests.integrations.unchecked_replies import UncheckedReplies
 
 pytestmark = pytest.mark.slow
 
@@ -102,3 +105,15 @@ def test_a_reply_comes_back_if_a_retry_accepts_it():
         return text
 
     assert shown({}, check, retries=1) == "a secret|"
+
+
+class TestValidator(UncheckedReplies):
+    async def turn(self, agent, text, check_s):
+        bot, store = test_durable.bot(), TallystickConversationStore(agent.client)
+
+        @bot.output_validator
+        async def check(output: str) -> str:
+            return await asyncio.sleep(check_s, output)
+
+        async with store.turn(agent.name) as conversation:
+            return str((await bot.run(text, conversation=conversation)).all_messages())

@@ -7,7 +7,7 @@ each reply in the output which call has emitted it, and has a digest of its text
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from itertools import takewhile
 from typing import Final
@@ -19,12 +19,12 @@ from pydantic import BaseModel
 from tallystick._model.digests import digest_of
 from tallystick.integrations._loops import Loop
 from tallystick.integrations._reply_text import replace_texts
+from tallystick.integrations.langgraph.graph_checks import GUARDRAILS, MODEL, unchecked_reply
 from tallystick.runs.identity import call_name, call_parts
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.scope import Scope, outside_runs
 
-GUARDRAILS: Final = (".after_model", ".after_agent")
-"""How the names of the nodes end in which LangChain's middleware checks a reply."""
+BEFORE_MODEL: Final = ".before_model"
 
 
 class GraphText:
@@ -50,29 +50,42 @@ class GraphText:
         start: Callable[[], Awaitable[object]],
         given: object,
         *,
-        has_guardrails: bool,
+        history: AsyncIterator[StateSnapshot],
+        nodes: Collection[str],
         is_rejected: bool,
+        is_cut: bool,
     ) -> None:
         """Withdraw the replies that the state lacks, and emit those since the user's last message that are missing.
 
         Args:
             start, given: a function that returns the state's values before the turn, and the turn's input.
-            has_guardrails: otherwise, a graph that has added no reply keeps its text, since that has gone elsewhere.
-            is_rejected: a guardrail has raised an error.
+            history: the states of the turn, from the newest to the oldest.
+            nodes: without guardrails among them, a graph that has added no reply keeps its text.
+            is_rejected: a guardrail has raised an error, or the turn is cut off and has guardrails.
+            is_cut: the turn has been cancelled or has timed out.
         """
+        # If the model's node hasn't ended after a complete reply, `wrap_model_call` was still checking that reply.
+        is_rejected |= is_cut and MODEL in state.next
         unfinished = set() if is_rejected else {each.id for each in state.tasks if each.name in state.next}
         shown = [each for each in self._shown() if each.value["task"] not in unfinished]
         messages, digests = _messages(state.values), Counter(each.value["text"] for each in shown)
-        if is_rejected and any(each.name.endswith(GUARDRAILS) for each in state.tasks):
+        if is_cut:
+            unchecked = unchecked_reply(nodes, state)
+            messages = [each for each in messages if each is not unchecked]
+        elif is_rejected and any(each.name.endswith(GUARDRAILS) for each in state.tasks):
             last = next((each for each in reversed(messages) if isinstance(each, AIMessage)), None)
             messages = [each for each in messages if each is not last]
         if digests == Counter(map(digest_of, _replies(_since_user(messages)))):
             return
         old = _messages(await start())
         new = _without(messages, old)
+        has_guardrails = any(each.endswith(GUARDRAILS) for each in nodes)
         if not (has_guardrails or is_rejected or any(isinstance(each, AIMessage) for each in new)):
             return
         wanted = _replies(_since_user(new))
+        is_intact = old and not _without(old, messages) and digests <= Counter(map(digest_of, wanted))
+        if not is_intact and any(each.endswith(BEFORE_MODEL) for each in nodes):
+            wanted[:0] = _replies(_without(await _trimmed(history, _messages(state.values)), old))
         for text in _replies(_since_user(_without(_messages(given), old))):
             wanted = wanted[wanted[:1] == [text] :]
         surplus = digests - Counter(map(digest_of, wanted))
@@ -106,9 +119,14 @@ class GraphText:
                 self.forget(call)
 
 
-def is_in_guardrail(ns: str) -> bool:
-    """Return whether LangGraph's name for a task is that of a guardrail, or of a task inside one."""
-    return any(each.partition(":")[0].endswith(GUARDRAILS) for each in ns.split("|"))
+async def _trimmed(states: AsyncIterator[StateSnapshot], messages: list[BaseMessage]) -> list[BaseMessage]:
+    """Return the messages that middleware has removed before model calls, as it does to shorten the context."""
+    found: list[BaseMessage] = []
+    async for state in states:
+        later, messages = messages, _messages(state.values)
+        if any(each.name.endswith(BEFORE_MODEL) for each in state.tasks):
+            found[:0] = _without(_since_user(messages), later)
+    return found
 
 
 def _messages(values: object) -> list[BaseMessage]:

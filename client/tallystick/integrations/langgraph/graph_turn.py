@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -51,6 +51,13 @@ from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_approvals import check_approvals
+from tallystick.integrations.langgraph.graph_checks import (
+    checks_text,
+    edits,
+    is_in_guardrail,
+    unchecked_reply,
+    without_reply,
+)
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
     Shape,
@@ -67,7 +74,7 @@ from tallystick.integrations.langgraph.graph_tasks import (
     check_subgraph,
     check_task_call,
 )
-from tallystick.integrations.langgraph.graph_text import GUARDRAILS, GraphText, is_in_guardrail
+from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
 from tallystick.runs.current import CURRENT
@@ -107,7 +114,13 @@ async def run_graph(
     A finished task of the graph isn't repeated after a crash. Interrupts become questions and suspend the run.
 
     The tokens of models go to the run's output. When the graph ends, fails or is interrupted, that text is made to
-    agree with the replies that the turn has added to `messages`. A graph that adds none keeps its streamed text.
+    agree with the replies that the turn has added to `messages`. A graph that adds none keeps its streamed text, and
+    replies stay if `before_model` middleware trims or summarizes them. A final answer that comes from a tool, as with
+    `return_direct`, isn't in the output, so `emit` it.
+
+    If a turn is cut off, a reply that `after_model` or `after_agent` middleware has yet to pass is withdrawn, and the
+    next turn removes it from the thread. Other graphs keep their partial text, so tag the model `nostream` if you
+    check its replies in `wrap_model_call` or in your own node.
 
     Example:
         @tallystick.workflow
@@ -216,6 +229,8 @@ class _Turn:
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
         self._origins: dict[str, tuple[str, int]] = {}
         self._shape = self._stored_shape = shape_of(graph)
+        graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
+        self._has_checks = any(checks_text(name) for each in graphs for name in getattr(each, "nodes", ()))
 
     @property
     def _shape_key(self) -> str:
@@ -243,6 +258,16 @@ class _Turn:
                 if await self._has_begun():
                     config = merge_configs(self._graph.config, self._config, self._at())
                     await check_approvals(self._graph, self._stored_shape, config, self._context)
+        try:
+            return await self._run_to_end(given)
+        except asyncio.CancelledError:
+            suspension = self._execution.suspension
+            if not (suspension.over.done() or REFUSE_WRITE.get() or self._loop.is_subagent):
+                with suspension.calling(self._scope), self._scope.order.looking(), outside_runs():
+                    await self._revise_cut_text(given)
+            raise
+
+    async def _run_to_end(self, given: object) -> Any:
         answers: dict[str, list[_Answer]] = {}
         in_steps, times = set[str](), Counter[str]()
         for number in itertools.count():
@@ -357,7 +382,13 @@ class _Turn:
             resume: Any = Command(resume={key.partition(":")[0]: unused.pop(key)[1] for key in due}) if due else None
             value = resume if await self._has_begun() else await self._with_tool_results(given)
             tasks = GraphTasks(
-                scope, self._name, self._options, timed_out, self._note_finished, is_subagent=self._loop.is_subagent
+                scope,
+                self._name,
+                self._options,
+                timed_out,
+                self._note_finished,
+                is_subagent=self._loop.is_subagent,
+                has_checks=self._has_checks,
             )
             needed = {each["task"]: each for each, answer in reversed(unused.values()) if self._is_needed(each, answer)}
             for task, each in needed.items():
@@ -388,14 +419,38 @@ class _Turn:
         await self._revise_text(state, given)
         return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked}
 
-    async def _revise_text(self, state: StateSnapshot, given: object, *, is_rejected: bool = False) -> None:
+    async def _revise_text(
+        self, state: StateSnapshot, given: object, *, is_rejected: bool = False, is_cut: bool = False
+    ) -> None:
         async def start() -> object:
             return (await self._state(self._start)).values if self._start else {}
 
+        async def history() -> AsyncIterator[StateSnapshot]:
+            at: RunnableConfig | None = state.config
+            while at and (checkpoint_id := checkpoint_id_of(at)) and checkpoint_id != self._start:
+                yield (earlier := await self._state(checkpoint_id))
+                at = earlier.parent_config
+
         if "messages" in self._graph.output_channels and not self._loop.is_subagent:
-            has_guardrails = any(name.endswith(GUARDRAILS) for name in self._graph.nodes)
-            text = GraphText(self._scope, self._name)
-            await text.revise(self._opened, state, start, given, has_guardrails=has_guardrails, is_rejected=is_rejected)
+            text, nodes = GraphText(self._scope, self._name), self._graph.nodes
+            await text.revise(
+                self._opened,
+                state,
+                start,
+                given,
+                history=history(),
+                nodes=nodes,
+                is_rejected=is_rejected,
+                is_cut=is_cut,
+            )
+
+    async def _revise_cut_text(self, given: object) -> None:
+        try:
+            state = await self._state()
+            if (state.metadata or {}).get(_TURN) == self._name:
+                await self._revise_text(state, given, is_rejected=self._has_checks, is_cut=True)
+        except Exception as error:  # noqa: BLE001 - the caller has to get its cancel
+            warn_once(f"the output of a cancelled graph may have unchecked text, because of a {type(error).__name__}")
 
     async def _revise_text_after(self, error: Exception, tasks: GraphTasks, given: object) -> None:
         if (failed := tasks.failed.get(id(error))) and not self._execution.suspension.over.done():
@@ -570,7 +625,8 @@ class _Turn:
     async def _with_tool_results(self, given: Any) -> Any:
         """Add results for the tool calls that an unfinished turn has left open, since models refuse such calls.
 
-        Also add an answer that lacks only its checkpoint, since new input would discard it.
+        Also add an answer that lacks only its checkpoint, since new input would discard it. The same goes for
+        the changes of a guardrail, and a reply that the guardrails haven't passed is removed.
         """
         try:
             newest = await self._state()
@@ -585,11 +641,17 @@ class _Turn:
         # LangChain's middleware asks before any tool starts. Other nodes may interrupt after an effect.
         is_unapproved = all(each.interrupts and each.name.endswith(".after_model") for each in newest.tasks)
         missing = partial(_missing_results, ended=ended, text=NOT_MADE if is_unapproved else NO_RESULT)
+        unchecked = unchecked_reply(self._graph.nodes, newest)
+        is_at_check = any(checks_text(each.name) for each in newest.tasks)
         for name, messages in (await self._state(self._start)).values.items():  # This lacks the results of its tasks.
             is_added_to = isinstance(messages, list) and not isinstance(self._graph.channels[name], LastValue)
             pending = newest.values[name][len(messages) :] if is_added_to else []
             is_answer = not newest.next and all(isinstance(each, AIMessage) and not each.tool_calls for each in pending)
-            if is_added_to and (results := missing(messages, pending) + (pending if is_answer else [])):
+            results: list[Any] = missing(messages, pending) + (pending if is_answer else []) if is_added_to else []
+            if is_added_to and name == "messages" and (unchecked or is_at_check):
+                checked = without_reply(newest.values[name], unchecked)
+                results = [*edits(messages, checked), *missing(checked, [])]
+            if results:
                 own = dict(given).get(name, [])
                 given = {**dict(given), name: results + (own if isinstance(own, list) else [own])}
         return given

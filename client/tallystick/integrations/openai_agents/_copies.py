@@ -43,6 +43,7 @@ from tallystick.integrations._loops import (
     tallying,
     unsupported,
 )
+from tallystick.integrations._reply_text import ReplyText
 from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.values import Suspended
 
@@ -66,6 +67,11 @@ class DurableCopies:
         self.options: Final = options
         self.has_started = False
         self.has_guardrails = self.has_hooks = False
+        self.checks_output = False
+        """An output guardrail has yet to pass the turn's answer."""
+        self.unchecked: ReplyText | None = None
+        """The streamed reply that may be that answer."""
+        self._streamed_text = ""
         self.usage: object = None
         self.final_reply: list[dict[str, Any]] = []
         """The items of a complete reply that asks for no tool, unless a guardrail has to check it."""
@@ -100,6 +106,7 @@ class DurableCopies:
         """Return the copy of an agent, which hands off to copies."""
         agent = _original(given)
         self.has_guardrails |= bool(agent.input_guardrails or agent.output_guardrails)
+        self.checks_output |= bool(agent.output_guardrails)
 
         async def get_all_tools(run_context: Any) -> list[Tool]:  # It has those of MCP servers too.
             return [self._tool(each, made) for each in await type(agent).get_all_tools(made, run_context)]
@@ -127,8 +134,17 @@ class DurableCopies:
         async def emit() -> None:
             self.loop.emit(text)
 
+        self.checks_output = False
+        await self._keep_streamed_text()
         if text := "".join(self._held_text):
             await self.loop.call(f"output/{self.loop.name}", None, emit, self.options.tool)
+
+    async def _keep_streamed_text(self) -> None:
+        """Let the last reply stay in the output, or bring it back if an earlier execution has withdrawn it."""
+        text, self.unchecked = self.unchecked, None
+        if text and self._streamed_text:
+            await text.revise(self._streamed_text)
+        self._streamed_text = ""
 
     def _handoff(self, handoff: agents.Handoff[Any, Any]) -> agents.Handoff[Any, Any]:
         async def invoke(context: Any, arguments: str) -> Agent[Any]:
@@ -171,8 +187,17 @@ class DurableCopies:
                 reply.end_turn = getattr(response, "end_turn", None)
             return reply
 
+        await self._keep_streamed_text()
+        if self.checks_output and self.loop.scope and not self.loop.is_subagent:
+            self.unchecked = ReplyText(self.loop, self.loop.scope, self._replies)
+            self.unchecked.begin(f"model/{self.loop.name}", self._replies + 1)
         reply = await self._reply(model, request)
         response = Response.model_construct(id=reply.response_id, output=reply.output, usage=vars(reply.usage))
+        if self.unchecked:
+            self._streamed_text = response.output_text
+            self.unchecked.add(self._streamed_text)
+            if any(each.type == "function_call" for each in reply.output):
+                await self._keep_streamed_text()
         event = ResponseCompletedEvent(type="response.completed", response=response, sequence_number=0)
         goes_on = getattr(reply, "end_turn", None) is False
         yield cast("Any", model).with_turn_decision(event, end_turn=False) if goes_on else event

@@ -49,6 +49,9 @@ async def run_agent(
     A tool's `needs_approval` becomes a question to a person, and the session gets the turn's items once, at its end.
     Outside a run, this is just `Runner.run`.
 
+    If a turn is cut off, an answer that output guardrails have yet to pass is neither saved nor left in the run's
+    output. A final answer that comes from a tool, as with `stop_on_first_tool`, isn't in the output, so `emit` it.
+
     Example:
         @tallystick.workflow
         async def turn(agent, text):
@@ -125,6 +128,7 @@ async def _run(
             if session is not None:
                 await session.store()
         except asyncio.CancelledError:
+            _drop_unchecked(copies, session)
             reply = copies.final_reply if is_cancelled(copies.loop.scope) else []
             if session is not None and (copies.tool_items() or reply) and saves_cut_turn(copies.loop.scope):
                 await session.store(copies.tool_items(), reply)
@@ -138,8 +142,18 @@ async def _run(
             await copies.loop.withdraw_text(only_last=True)
             await copies.loop.reject(error)
             raise
+        except Exception:
+            _drop_unchecked(copies, session)
+            raise
         copies.loop.unsaved.withdraw()
         return result
+
+
+def _drop_unchecked(copies: DurableCopies, session: TurnSession | None) -> None:
+    if copies.unchecked:
+        copies.unchecked.withdraw()
+    if copies.checks_output and session is not None:
+        session.drop_answer()
 
 
 @contextmanager
@@ -161,6 +175,7 @@ def _durable(
         loop.check_order([outline(details), outline(context)])
         copies = DurableCopies(loop, steps, around := _AROUND.get())
         copies.has_guardrails = bool(config.input_guardrails or config.output_guardrails)
+        copies.checks_output = bool(config.output_guardrails)
         copies.has_hooks, copies.usage = bool(options.get("hooks")), getattr(options.get("context"), "usage", None)
         provider = copies.provider(config.model_provider)
         options["run_config"] = replace(config, model=copies.model(config.model), model_provider=provider)

@@ -57,6 +57,11 @@ class TurnSession:
     async def clear_session(self) -> None:
         self._items.clear()
 
+    def drop_answer(self) -> None:
+        """Remove the answer at the end. The SDK adds it even if its guardrails were cancelled."""
+        while any(each.get("role") == "assistant" or each.get("type") == "reasoning" for each in self._items[-1:]):
+            self._items.pop()
+
     async def store(self, tool_items: Sequence[Any] = (), reply: Sequence[Any] = ()) -> None:
         """Add the turn's items to the session once. After a cancel, pass the items that the SDK may still lack.
 

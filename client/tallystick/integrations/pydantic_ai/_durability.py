@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -16,7 +16,7 @@ from pydantic import TypeAdapter
 from pydantic_ai import Agent, AgentRunResult, ApprovalRequired, DeferredToolRequests, DeferredToolResults, RunContext
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import EventStreamHandler
-from pydantic_ai.capabilities import Hooks, UseThreadExecutor
+from pydantic_ai.capabilities import AbstractCapability, UseThreadExecutor
 from pydantic_ai.exceptions import FallbackExceptionGroup, ModelRetry, UnexpectedModelBehavior
 from pydantic_ai.messages import (
     AgentStreamEvent,
@@ -46,6 +46,12 @@ from tallystick.integrations._late_results import ToolThreads, as_job
 from tallystick.integrations._loop_ends import is_cut_for_good
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
 from tallystick.integrations._reply_text import ReplyText
+from tallystick.integrations.pydantic_ai._checks import (
+    has_model_hooks,
+    has_output_checks,
+    has_tool_hooks,
+    watch_validators,
+)
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._streams import counted_if_cut, metered
 from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn
@@ -72,12 +78,18 @@ class _AgentRun:
     has_wrapped_node: bool = False
     is_run_stream: bool = False
     has_tool_calls: bool = False
+    is_unchecked: bool = False
+    """A hook or validator has yet to pass the last reply."""
     final_reply: ModelResponse | None = None
     text: ReplyText | None = None
     """That of the last reply, while a hook or validator can still change or reject it."""
     late_results: list[ToolReturnPart] = field(default_factory=list)
     tool_places: dict[str, JSON] = field(default_factory=dict)
     """By their ids, the places of the last reply's tool calls that the agent has reached."""
+
+    def withdraw_unchecked(self) -> None:
+        if self.text and self.is_unchecked:
+            self.text.withdraw()
 
 
 _RUNNING: Final[ContextVar[_AgentRun | None]] = ContextVar("tallystick_pydantic_ai_loop", default=None)
@@ -89,6 +101,9 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
 
     An approval becomes a question to a person. Runs of one agent in several tasks each need a key, as in
     `bot.run(text, metadata={"tallystick_key": ticket})`. Outside a run, this capability changes nothing.
+
+    If a turn is cut off, a reply that hooks or validators have yet to pass is withdrawn from the output and isn't
+    saved. Any `Hooks` object counts as such a check. An answer from an output tool isn't in the output, so `emit` it.
 
     Example:
         bot = Agent(model, name="support", capabilities=[TallystickDurability()])
@@ -131,6 +146,10 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         super().__init__(models=models, event_stream_handler=self._emit_tokens, name=name)
         self._loop_options = LoopOptions(model_calls, tool_calls, price)
         self._wants_stream, self._users_handler = stream, event_stream_handler
+
+    def for_agent(self, agent: Any) -> AbstractCapability[Any]:
+        watch_validators(agent)
+        return super().for_agent(agent)
 
     @property
     def in_durable_context(self) -> bool:
@@ -195,6 +214,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                 with _loops.tallying(ctx.usage, counted.incr):
                     result = await super().wrap_run(ctx, handler=handler)
             except asyncio.CancelledError:
+                running.withdraw_unchecked()
                 if (turn := OPEN_TURN.get()) and any(each.run_id == ctx.run_id for each in turn.new_messages()):
                     turn.complete = partial(_complete, turn, running)
                 raise
@@ -207,6 +227,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             except Exception as error:
                 if running.text and not isinstance(error, TallystickError):
                     await running.text.revise("")
+                else:
+                    running.withdraw_unchecked()
                 raise
             finally:
                 _RUNNING.set(around)
@@ -237,7 +259,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         if (running := _RUNNING.get()) and not running.has_wrapped_node:
             running.is_run_stream = True
         if running:
-            await _follow_text(running, node, ctx.run_step)
+            await _follow_text(running, node, ctx)
         return await super().before_node_run(ctx, node=node)
 
     async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> ModelResponse:
@@ -324,7 +346,7 @@ class _Step:
                 running.tool_places[ctx.tool_call_id] = place
         elif isinstance(kind, durable.ModelRequestId):
             label = f"model/{self.name}"
-            _keep_if_final(ctx, None)
+            _begin_reply(loop, label, place)
             if ctx.run_step == 1:
                 loop.check_order(_details(ctx))
             if any(isinstance(part, RetryFeedbackPart) for last in ctx.messages[-1:] for part in last.parts):
@@ -355,13 +377,13 @@ class _Step:
             if isinstance(reply := getattr(result, "response", result), ModelResponse):
                 options.report(reply.model_name or "", reply.usage.input_tokens, reply.usage.output_tokens)
                 if isinstance(kind, durable.ModelRequestId):
-                    _keep_if_final(ctx, reply)
+                    _keep_if_final(reply)
                     if not kind.streaming:
                         loop.emit(reply.text or "")
             dumped: Any = codec.dump(result)
             if is_tool and "result" in dumped:  # The model sees aliases, which the codec drops.
                 dumped["result"] = _adapter(type(result)).dump_python(result, mode="json", by_alias=True)["result"]
-                if _has_tool_hooks(ctx) and repr(codec.load(dumped).result) != repr(result.result):
+                if has_tool_hooks(ctx) and repr(codec.load(dumped).result) != repr(result.result):
                     warn_once(_loops.HOOK_WARNING.format(params.name))
             return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
 
@@ -378,7 +400,7 @@ class _Step:
             if running := _RUNNING.get():
                 running.has_tool_calls, running.tool_places = bool(reply.tool_calls), {}
                 if running.text and running.loop is loop and isinstance(kind, durable.ModelRequestId):
-                    running.text.add(label, place, reply.text or "")
+                    running.text.add(reply.text or "")
         _loops.tally(ctx.usage, added)
         return result
 
@@ -414,25 +436,36 @@ async def _on_thread(work: Awaitable[Any]) -> Any:
 
 def _keep_late_result(ctx: RunContext[Any], codec: Any, stored: dict[str, Any]) -> None:
     if (running := _RUNNING.get()) and stored["kind"].startswith(("tool_return", "tool_content")):
-        result = _loops.UNRELEASED if _has_tool_hooks(ctx) else codec.load(stored).result
+        result = _loops.UNRELEASED if has_tool_hooks(ctx) else codec.load(stored).result
         content = result.return_value if isinstance(result, ToolReturn) else result
         running.late_results.append(ToolReturnPart(ctx.tool_name or "", content, ctx.tool_call_id or ""))
 
 
-def _keep_if_final(ctx: RunContext[Any], reply: ModelResponse | None) -> None:
+def _begin_reply(loop: Loop, label: str, place: JSON) -> None:
+    if running := _RUNNING.get():
+        running.final_reply = None
+        if running.text and running.loop is loop:
+            running.text.begin(label, place)
+
+
+def _keep_if_final(reply: ModelResponse) -> None:
     """If a reply has used up a budget, the cancel comes before the agent gets it. A hook might have redacted it."""
     if running := _RUNNING.get():
-        is_final = reply is not None and reply.text and not (reply.tool_calls or _has_model_hooks(ctx))
+        is_final = reply.text and not (reply.tool_calls or running.is_unchecked)
         running.final_reply = reply if is_final else None
 
 
-async def _follow_text(running: _AgentRun, node: Any, step: int) -> None:
+async def _follow_text(running: _AgentRun, node: Any, ctx: RunContext[Any]) -> None:
     """Give the output the text of each reply as the hooks around the model have left it."""
     loop = running.loop
-    if Agent.is_model_request_node(node) and loop.scope and not loop.is_subagent:
-        running.text = ReplyText(loop, loop.scope, step)
-    elif Agent.is_call_tools_node(node) and running.text:
-        await running.text.revise(node.model_response.text or "")
+    if Agent.is_model_request_node(node):
+        running.is_unchecked = has_model_hooks(ctx) or has_output_checks(ctx)
+        if loop.scope and not loop.is_subagent:
+            running.text = ReplyText(loop, loop.scope, ctx.run_step)
+    elif Agent.is_call_tools_node(node):
+        if running.text:
+            await running.text.revise(node.model_response.text or "")
+        running.is_unchecked = not node.model_response.tool_calls and has_output_checks(ctx)
         if node.model_response.tool_calls:
             running.text = None
 
@@ -453,7 +486,7 @@ async def _complete(turn: OpenTurn, running: _AgentRun) -> None:
 
     `wrap_run` can't do this, since without a stream the tools get the cancel only after that hook has ended.
     """
-    turn.loop = running.loop
+    turn.loop, turn.is_unchecked = running.loop, running.is_unchecked
     turn.missing_results = {id_: running.loop.missing_result(place) for id_, place in running.tool_places.items()}
     if not ((scope := running.loop.scope) and _loops.is_cancelled(scope)):
         return
@@ -484,20 +517,6 @@ def _place(ctx: RunContext[Any], call_id: str | None) -> JSON:
         return ctx.run_step
     calls = next((each.tool_calls for each in reversed(ctx.messages) if isinstance(each, ModelResponse)), [])
     return [ctx.run_step, next((at for at, call in enumerate(calls) if call.tool_call_id == call_id), call_id)]
-
-
-def _has_tool_hooks(ctx: RunContext[Any]) -> bool:
-    hooks = [hook for each in ctx.capabilities.values() for hook in (each.after_tool_execute, each.wrap_tool_execute)]
-    return _has_users_hook(hooks)
-
-
-def _has_model_hooks(ctx: RunContext[Any]) -> bool:
-    others = [each for each in ctx.capabilities.values() if type(each) is not TallystickDurability]
-    return _has_users_hook([hook for each in others for hook in (each.after_model_request, each.wrap_model_request)])
-
-
-def _has_users_hook(hooks: Iterable[object]) -> bool:
-    return any(each.__module__ == Hooks.__module__ or not each.__module__.startswith("pydantic_ai.") for each in hooks)
 
 
 def _can_stream(model: object) -> bool:

@@ -27,6 +27,7 @@ class OpenTurn:
         complete: sets the attributes below and adds late results, once the agent has stopped.
         loop: that of the agent, if the cancel has reached it.
         reply: the model's complete answer, which the agent may not have got before that cancel.
+        is_unchecked: a hook or validator has yet to pass the last reply.
         missing_results: by the ids of tool calls, the text that the model gets if they have no result.
     """
 
@@ -34,11 +35,14 @@ class OpenTurn:
     complete: Callable[[], Awaitable[None]] | None = None
     loop: Loop | None = None
     reply: ModelResponse | None = None
+    is_unchecked: bool = False
     missing_results: Mapping[str, str] = field(default_factory=dict)
 
     def with_reply(self) -> list[ModelMessage]:
         """Return the new messages, with the complete answer in place of the part that the agent has got."""
         messages = self.new_messages()
+        if self.is_unchecked:
+            return _without_last_text(messages)
         if self.reply is None:
             return messages
         last = messages[-1]
@@ -77,6 +81,15 @@ async def open_turn(store: ConversationStore, conversation_id: str, scope: str |
             raise
         finally:
             OPEN_TURN.set(around)
+
+
+def _without_last_text(messages: list[ModelMessage]) -> list[ModelMessage]:
+    """If the messages end in a reply, keep only its tool calls."""
+    match [each for each in messages if each.parts]:
+        case [*earlier, ModelResponse() as last]:
+            parts = [each for each in last.parts if each.part_kind != "text"]
+            return [*earlier, replace(last, parts=parts)] if last.tool_calls else earlier
+    return messages
 
 
 def _with_all_results(messages: list[ModelMessage], texts: Mapping[str, str]) -> list[ModelMessage]:

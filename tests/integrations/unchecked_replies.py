@@ -1,0 +1,53 @@
+"""A turn that is cut off leaves no reply that its checks haven't passed."""
+
+import asyncio
+
+import pytest
+
+from tests.integrations.durable_scenario import INPUT_TOKENS, shown_output, simulate
+from tests.integrations.loop_checks import PROGRAM, execute, replayed
+from tests.simulated.workflows.harness import has_status
+
+
+def cut_off(body, *, replies=None, then=None):
+    """Return the output of a run that is stopped, or whose budget ends after some replies, and the result of `then`."""
+
+    async def scenario(cluster, client):
+        workflow = replayed.with_options(budget={"input_tokens": INPUT_TOKENS * replies}) if replies else replayed
+        async with client.worker(replayed):
+            run = await client.agent("ann").start(workflow)
+            if not replies:
+                await cluster.sleep(20)
+                await run.cancel()
+            await has_status(run, "cancelled")
+            assert not (await run.info()).warnings
+            PROGRAM["body"] = then
+            result = then and await (await client.agent("ann").start(replayed)).result()
+        return "".join(await shown_output(run)), result
+
+    PROGRAM["body"] = body
+    return simulate(scenario)
+
+
+@pytest.mark.slow
+class UncheckedReplies:
+    async def turn(self, agent, text, check_s):
+        """Run a turn whose answer takes so long to check, and return the conversation as text."""
+        raise NotImplementedError
+
+    @pytest.mark.parametrize("replies", [None, 2], ids=["stop", "budget"])
+    def test_an_unchecked_answer_is_neither_shown_nor_saved(self, replies):
+        shown, saved = cut_off(
+            lambda agent: self.turn(agent, "both", 100), replies=replies, then=lambda agent: self.turn(agent, "hi", 0)
+        )
+        assert (shown, "booked 4" in saved, "done: both" in saved) == ("", True, False)
+
+    def test_a_retry_brings_the_answer_back(self):
+        checks_s = iter([100])
+
+        async def body(agent):
+            async with asyncio.timeout(20):
+                await self.turn(agent, "hi", next(checks_s, 0))
+
+        execute(body, retries=1)
+        assert "".join(PROGRAM["output"]) == "done: hi"
