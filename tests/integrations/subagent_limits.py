@@ -30,11 +30,13 @@ async def limited_child(_agent):
 
 @pytest.mark.slow
 class SubagentLimits:
+    is_langgraph_1_2 = False
+
     async def call_tool(self, text, pay, **options):
         """Run an agent that calls `pay` as the script for this text says. Without options, it is a subagent."""
         raise NotImplementedError
 
-    def _run(self, work, limit, *, texts=("both", "both"), runs=2, watch=None):
+    def _run(self, work, limit, *, texts=("both", "both"), runs=2, watch=None, warnings=()):
         def delegate(text, *rest):
             async def pay(amount: int) -> None:
                 """Pay an amount."""
@@ -49,7 +51,7 @@ class SubagentLimits:
                     await watch(cluster, client, *started)
                 for run in started:
                     await run.result(timeout_s=600)
-                    assert not (await run.info()).warnings
+                    assert [each.partition(",")[0] for each in (await run.info()).warnings] == [*warnings]
 
         _PROGRAM["body"] = lambda: self.call_tool(texts[0], delegate(*texts), tool_calls={"limit": limit})
         simulate(scenario)
@@ -91,8 +93,10 @@ class SubagentLimits:
                 assert [each async for each in client.permits()] == []
                 await client.answer((await anext(client.questions())).id, value=True)
 
-        self._run(work, ONE, texts=texts, runs=1, watch=watch)
-        assert held == [1] * 4
+        repeats = self.is_langgraph_1_2 and texts[1] == "both"
+        warnings = ["LangGraph 1.2 has continued a subgraph"] * repeats
+        self._run(work, ONE, texts=texts, runs=1, watch=watch, warnings=warnings)
+        assert held == [1] * (6 if repeats else 4)
 
     def test_the_child_of_a_subagents_tool_gets_the_permit(self):
         results = []

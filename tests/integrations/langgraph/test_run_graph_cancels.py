@@ -97,6 +97,8 @@ def test_the_next_turn_has_a_reply_that_has_used_up_the_budget():
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("then_waits", [False, True])
 async def test_a_blocking_tool_that_outlasts_a_deadline_leaves_a_warning(endpoints, namespace, then_waits):
+    pytest.importorskip("langchain")  # Inside the workflow, a skip would only fail the run.
+
     def paying(agent, pay):
         return run_graph(agent, bot(pay), {"messages": [("user", "fail")]})
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from contextlib import suppress
+from importlib.metadata import version
 
 import pytest
 from langchain_core.language_models import FakeListChatModel
@@ -280,6 +281,8 @@ async def test_a_deadlock_under_the_permit_of_a_tool_is_reported(cluster, client
 
 
 class TestSubagents(SubagentLimits):
+    is_langgraph_1_2 = version("langgraph").startswith("1.2.")
+
     async def call_tool(self, text, pay, **options):
         graph, given = own_agent(pay), {"messages": [("user", text)]}
         await (run_graph(tallystick.current_run().agent, graph, given, **options) if options else graph.ainvoke(given))

@@ -5,8 +5,6 @@ from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
-from langchain.agents import create_agent
-from langchain.agents import middleware as hooks
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, RemoveMessage
 from langgraph.graph import START, MessagesState, StateGraph
@@ -19,6 +17,9 @@ from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.unchecked_replies import UncheckedReplies, cut_off
 
 pytestmark = pytest.mark.slow
+
+create_agent = pytest.importorskip("langchain.agents").create_agent
+hooks = pytest.importorskip("langchain.agents.middleware")
 
 
 def scrub(state, _runtime):

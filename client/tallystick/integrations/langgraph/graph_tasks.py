@@ -39,11 +39,13 @@ from tallystick.integrations._loops import LoopOptions, ends_turn, is_cancelled,
 from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
 from tallystick.integrations._moved_keys import check_first_key
 from tallystick.integrations._uncounted_calls import watching_calls
+from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, due_nodes, skips_node
 from tallystick.integrations.langgraph.graph_text import GraphText
+from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.limit_block import AROUND
@@ -59,6 +61,11 @@ from tallystick.workflows.execution import Execution
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import Suspended
 
+_REPEATS_TASKS: Final = not is_at_least("langgraph", "1.3")
+_REPEATED: Final = (
+    "LangGraph 1.2 has continued a subgraph, and repeats the finished tasks beside an unfinished one there. They keep "
+    "their effect keys, but check their other effects, and upgrade LangGraph"
+)
 _NS: Final = "langgraph_checkpoint_ns"
 _LOOK_AGAIN_S: Final = 0.5
 _SETTLE_S: Final = 60.0
@@ -262,6 +269,9 @@ class GraphTasks(BaseCallbackHandler):
         if found and due_nodes(found):  # LangGraph changes the checkpoint in place.
             self._due[ns] = found._replace(checkpoint=copy_checkpoint(found.checkpoint)), task
             self._continued[run_id] = ns
+            if _REPEATS_TASKS and any(channel not in NO_OUTPUT for _, channel, _ in found.pending_writes or ()):
+                warn_once(_REPEATED)
+                self._on_loop(partial(self._run.replay.notes.add_warning, digest_of(["repeated tasks"]), _REPEATED))
 
     def check_checkpoint(self, ns: str, new: Checkpoint | None) -> None:
         """Refuse the checkpoint of a subgraph that has skipped a due node. None stands for one with new input."""
