@@ -172,17 +172,15 @@ def test_checked_replies_stay_when_the_budget_ends(middleware):
     assert text in ("** 1.", "[REDACTED_WORD] 1.[REDACTED_WORD] 2.")
 
 
-@pytest.mark.parametrize(
-    ("middleware", "text"), [(hooks.HumanInTheLoopMiddleware({}), "half"), (hooks.after_model(scrub), "")]
-)
-def test_partial_text_stays_after_a_stop_unless_it_needs_a_check(middleware, text):
+@pytest.mark.parametrize("middleware", [[], [hooks.after_model(scrub)]])
+def test_partial_text_is_withdrawn_after_a_stop(middleware):
     class Stuck(Model):
         async def parts(self, _messages):
             yield "half"
             await asyncio.sleep(100)
 
-    graph = create_agent(Stuck(), middleware=[middleware])
-    assert cut_off(lambda agent: run_graph(agent, graph, {"messages": ["hi"]}))[0] == text
+    graph = create_agent(Stuck(), middleware=middleware)
+    assert cut_off(lambda agent: run_graph(agent, graph, {"messages": ["hi"]}))[0] == ""
 
 
 @pytest.mark.parametrize(("guardrails", "word"), [([], "done"), ([hooks.after_model(scrub)], "**")])

@@ -34,7 +34,6 @@ from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.errors import Invalid, Refused, TallystickError
 from tallystick.integrations._cut_calls import PartialUsage, note_ended_call, note_open_call
 from tallystick.integrations._late_results import keep_worker, warn_of_late_end
-from tallystick.integrations._loop_ends import is_cut_for_good
 from tallystick.integrations._loops import LoopOptions, ends_turn, is_cancelled, outline, refusal_in
 from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
 from tallystick.integrations._moved_keys import check_first_key
@@ -173,9 +172,7 @@ class GraphTasks(BaseCallbackHandler):
         on_finished: Callable[[str, str], Coroutine[Any, Any, None]],
         *,
         is_subagent: bool,
-        has_checks: bool,
     ) -> None:
-        self._has_checks = has_checks
         self._on_finished = on_finished
         """Gets the ids of the task and the call, if a tool finishes on its thread after the run's cancel or end."""
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
@@ -638,8 +635,7 @@ class GraphTasks(BaseCallbackHandler):
                 if is_kept and isinstance(error, Exception):
                     note = self._add("error", part.task, error=stored_error(error))
                     part.outer.failures.add(error, [note], is_waiting=False)
-                is_stopped = is_cancel and part.label == "model" and is_cut_for_good(self._root.scope)
-                if has_failed and (self._has_checks or not is_stopped):
+                if has_failed:
                     self._withdraw_text(part, with_replies=not is_cancel)
 
         self._on_loop(end)

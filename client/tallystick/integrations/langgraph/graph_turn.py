@@ -119,8 +119,8 @@ async def run_graph(
     `return_direct`, isn't in the output, so `emit` it.
 
     If a turn is cut off, a reply that `after_model` or `after_agent` middleware has yet to pass is withdrawn, and the
-    next turn removes it from the thread. Other graphs keep their partial text, so tag the model `nostream` if you
-    check its replies in `wrap_model_call` or in your own node.
+    next turn removes it from the thread. A reply that is still being streamed is always withdrawn, since the model's
+    node may have been about to check it.
 
     Example:
         @tallystick.workflow
@@ -382,13 +382,7 @@ class _Turn:
             resume: Any = Command(resume={key.partition(":")[0]: unused.pop(key)[1] for key in due}) if due else None
             value = resume if await self._has_begun() else await self._with_tool_results(given)
             tasks = GraphTasks(
-                scope,
-                self._name,
-                self._options,
-                timed_out,
-                self._note_finished,
-                is_subagent=self._loop.is_subagent,
-                has_checks=self._has_checks,
+                scope, self._name, self._options, timed_out, self._note_finished, is_subagent=self._loop.is_subagent
             )
             needed = {each["task"]: each for each, answer in reversed(unused.values()) if self._is_needed(each, answer)}
             for task, each in needed.items():
