@@ -177,7 +177,7 @@ class Hold:
         _, agent, branch = self._run.agent
         keepable = [each for each in passed if await self._can_keep(call, each)]
         text = f"it is held, because {self._explained(call, passed, problem, can_keep=bool(keepable))}"
-        if self._stored.outputs:
+        if self._stored.outputs and not self._cancellation.is_wanted:
             text += ". If a replaced step has emitted text, the run's output keeps both that and the new text"
         answers: list[JSON] = ["keep", "repeat"] if keepable else ["repeat"]
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
