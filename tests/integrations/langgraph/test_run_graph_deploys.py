@@ -283,6 +283,51 @@ def test_a_change_that_would_repeat_or_lose_a_payment_is_reported_and_refused(ol
     assert len(world.bank) == 1
 
 
+def fanned_out(actions, *names):
+    """Return a path that begins with one task for each action, as `create_agent` has one for each tool call."""
+
+    async def send(_state):
+        return [Send("tools", number) for number in range(len(actions))]
+
+    async def tools(number):
+        await actions[number]()
+
+    builder = StateGraph(State).add_node(tools).add_conditional_edges(START, send, ["tools"])
+    for start, end in pairwise(["tools", *names]):
+        builder.add_node(end, pay if end == "pay" else idle).add_edge(start, end)
+    return builder.compile()
+
+
+@pytest.mark.parametrize("around", [lambda graph: graph, lambda graph: path("inner", inner=graph), invoking])
+@pytest.mark.parametrize(("old", "new"), [([], ["middleware"]), (["middleware"], [])])
+def test_parallel_tasks_do_not_take_the_edges_of_two_graphs(around, old, new):
+    graphs = [around(fanned_out([idle, confirm], *names, "pay")) for names in (old, new)]
+    assert not refused(*graphs, "the graph no longer has").is_safe
+    assert len(world.bank) == 1
+
+
+def test_parallel_tasks_that_all_wait_may_take_a_new_edge_one_after_another():
+    async def ask():
+        interrupt("Go on?")
+
+    async def ask_twice():
+        await ask()
+        interrupt("Really?")
+
+    async def scenario(_cluster, client):
+        async with client.worker(job):
+            await has_status(run := await client.agent("ann").start(job), "waiting")
+            deploy(fanned_out([ask, ask_twice], "middleware", "pay"))
+            for question in [each async for each in client.questions()]:
+                await client.answer(question, "yes")
+            await answer_next(client, run, "yes")
+            await run.result(timeout_s=60)
+
+    deploy(fanned_out([ask, ask_twice], "pay"))
+    simulate(scenario)
+    assert len(world.bank) == 1
+
+
 def test_a_node_may_be_added_between_undeclared_edges():
     deploy(undeclared("review", "pay"))
     outcome(job, answers=[lambda _: deploy(undeclared("review", "added", "pay")) or True])

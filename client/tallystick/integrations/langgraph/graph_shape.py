@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 
 from langchain_core.messages import AIMessage, ToolMessage
@@ -9,7 +10,9 @@ from langgraph.checkpoint.base import Checkpoint, CheckpointTuple
 from langgraph.checkpoint.serde.types import TASKS
 from langgraph.constants import START
 from langgraph.graph.state import CompiledStateGraph
-from langgraph.types import Send
+from langgraph.types import PregelTask, Send
+
+from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 
 Shape: TypeAlias = dict[str, dict[str, Any]]
 """For `START` and each node, its `next` nodes, the `joins` that it waits for, its `tools` and its `inner` subgraph."""
@@ -44,8 +47,24 @@ def shape_of(graph: object) -> Shape:
 
 def due_nodes(found: CheckpointTuple | None) -> set[str]:
     """Return the nodes at which a checkpoint continues, and those to which its finished tasks lead."""
-    values = _values(found) if found else []
-    return _sent_to(values) | {name.removeprefix(_DUE) for name, _ in values if name.startswith(_DUE)}
+    return _led_to(_values(found) if found else [])
+
+
+def lost_edges(found: CheckpointTuple, tasks: Sequence[PregelTask], old: Shape, new: Shape) -> set[tuple[str, str]]:
+    """Return the edges that only the old graph has, and that a finished task has taken beside an unfinished one.
+
+    The unfinished task would take the new edges, so the rest of the graph could run once for each of them.
+    """
+    writes = [each for each in found.pending_writes or () if each[1] not in NO_OUTPUT]
+    if {task.id for task in tasks} <= {each[0] for each in writes}:
+        return set()
+    return {
+        (task.name, end)
+        for task in tasks
+        if task.name in old and task.name in new
+        for end in _led_to([each[1:] for each in writes if each[0] == task.id])
+        if end in old[task.name]["next"] and end not in new[task.name]["next"]
+    }
 
 
 def lost_tools(found: CheckpointTuple | None, old: Shape, new: Shape) -> set[str]:
@@ -71,6 +90,10 @@ def skips_node(found: CheckpointTuple, after: Checkpoint) -> bool:
 
 def _values(found: CheckpointTuple) -> list[tuple[str, Any]]:
     return [*found.checkpoint["channel_values"].items(), *(each[1:] for each in found.pending_writes or ())]
+
+
+def _led_to(values: list[tuple[str, Any]]) -> set[str]:
+    return _sent_to(values) | {name.removeprefix(_DUE) for name, _ in values if name.startswith(_DUE)}
 
 
 def _sent_to(values: list[tuple[str, Any]]) -> set[str]:

@@ -63,6 +63,7 @@ from tallystick.integrations.langgraph.graph_shape import (
     Shape,
     change_at,
     due_nodes,
+    lost_edges,
     lost_tools,
     shape_of,
 )
@@ -592,15 +593,23 @@ class _Turn:
     async def _check_nodes(self, config: RunnableConfig, old: Shape, new: Shape) -> None:
         """LangGraph would skip a due node that a deploy has removed, and follow new edges to finished nodes."""
         due = due_nodes(found := None if old == new else await self._saver.aget_tuple(config))
+        if not (found and due):
+            return
         for name in sorted(due):
             if change := change_at(name, old, new):
                 raise Invalid(f"this turn has stopped at the node {name!r}, which {change}. {DEPLOY_EARLIER}")
-        if due and (lost := lost_tools(found, old, new)):  # Only the model would learn that the call wasn't made.
+        if lost := lost_tools(found, old, new):  # Only the model would learn that the call wasn't made.
             raise Invalid(f"this turn calls the tool {min(lost)!r}, which the graph no longer has. {DEPLOY_EARLIER}")
-        if inner := {name for name in due & old.keys() if old[name]["inner"]}:
-            for task in (await self._graph.aget_state(config)).tasks:
-                if task.name in inner and isinstance(task.state, dict):
-                    await self._check_nodes(task.state, old[task.name]["inner"], new[task.name]["inner"])
+        tasks = (await self._graph.aget_state(config)).tasks
+        if edges := lost_edges(found, tasks, old, new):
+            start, end = min(edges)
+            raise Invalid(
+                f"one of this turn's parallel tasks has taken the edge from {start!r} to {end!r}, which the graph no "
+                f"longer has, so the nodes after it could run twice. {DEPLOY_EARLIER}"
+            )
+        for task in tasks:
+            if task.name in due & old.keys() and old[task.name]["inner"] and isinstance(task.state, dict):
+                await self._check_nodes(task.state, old[task.name]["inner"], new[task.name]["inner"])
 
     def _check_own(self, metadata: Mapping[str, object], *, may_be_edited: bool = False) -> None:
         if metadata.get(_TURN) != self._name and not (may_be_edited and metadata.get("source") == "update"):
