@@ -36,6 +36,7 @@ from tallystick.integrations._loop_changes import APPROVAL, ToolCalls, call_chec
 from tallystick.integrations._loop_ends import LoopEnd, is_cut_for_good
 from tallystick.integrations._loop_races import take_count
 from tallystick.integrations._moved_keys import has_taken_key
+from tallystick.integrations._ported_loops import PortCheck
 from tallystick.integrations._uncounted_calls import note_durable_loop, setting, watching_calls
 from tallystick.runs.contestants import Contestant, contestants_in, contestants_of
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS, OWN_COUNTS
@@ -185,6 +186,7 @@ class Loop:
     """Is stored in the origins of its calls, so that `keep` can't give a call the result of a different turn."""
     is_subagent: bool = False
     """It runs within another loop of the same run."""
+    port_check: PortCheck | None = None
     _replies: list[str] = field(default_factory=list)
     _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
     """By their names, the label and the result of the last model call and of each call since."""
@@ -230,6 +232,8 @@ class Loop:
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
         if not (self._labels or self.has_begun(label, place)):
             await check_replaced_steps(outer, self.name, has_key=bool(cast("list[JSON]", self.id)[1]))
+        if self.port_check and (is_tool or is_effect):
+            await self.port_check.before_effect(label, is_stored=self.has_begun(label, place))
         self._labels.add(label)
         self._names.add(self._first_name(label, place))
         if is_tool or label.startswith(APPROVAL):
@@ -459,7 +463,7 @@ def open_loop(
     is_in_hook = any(each.scope is scope for each in around)  # The frameworks make tasks for hooks and guardrails.
     contestants = contestants_in(scope) if is_in_hook else contestants_of(scope, task)
     first = scope.counts.lowest_free(digest)
-    count, series = take_count(scope, digest, contestants), None
+    count, series = take_count(scope, digest, kind, key, contestants), None
     if task and not key:
         known = _series.setdefault(scope, {})
         series = known[kind] = known.get(kind) or _Series(scope, kind)
@@ -471,9 +475,9 @@ def open_loop(
     end = next((each.end for each in around if each.scope is scope), own_end)  # A guardrail's loop ends with its agent.
     input_digest = digest_of([repr(prompt), repr(outline(context))])
     is_subagent = any(each.scope in scope.chain for each in around)
-    loop = Loop(
-        name, [kind, key, count], scope, partial(check_order, "details"), end, options, input_digest, is_subagent
-    )
+    loop_id: list[JSON] = [kind, key, count]
+    check_details, port_check = partial(check_order, "details"), PortCheck(scope, name, loop_id, contestants)
+    loop = Loop(name, loop_id, scope, check_details, end, options, input_digest, is_subagent, port_check)
     note_durable_loop()
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))

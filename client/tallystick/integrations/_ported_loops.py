@@ -1,0 +1,102 @@
+"""Notice that a deploy has ported an agent to or from LangGraph, whose stored calls no other framework can use."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick.integrations._loop_races import loops_of_other_races
+from tallystick.runs.contestants import Contestant
+from tallystick.runs.divergence import BUSY_OTHERS_S, OTHERS_S
+from tallystick.runs.dry_runs import is_dry_run
+from tallystick.runs.identity import STEP_LABELS
+from tallystick.runs.notes import DIVERGED, KEPT
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.replay import Call
+from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.stored_calls import StoredCall
+from tallystick.workflows.execution import execution_of
+
+_GRAPH: Final = "graph.begin"
+
+_opened: Final[WeakKeyDictionary[Scope, set[tuple[str, str]]]] = WeakKeyDictionary()
+"""The loops that each scope has opened, with the digests by which the origins of their effects name them."""
+
+
+class PortCheck:
+    """Compares a loop with the stored loops of its scope that this execution hasn't opened."""
+
+    def __init__(self, scope: Scope, name: str, loop_id: list[JSON], contestants: tuple[Contestant, ...]) -> None:
+        self._contestants = contestants
+        self._scope, self._replay, self._name = scope, scope.run.replay, name
+        self._key = digest_of(["ported", scope.id, loop_id])
+        self._lock, self._is_done = asyncio.Lock(), False
+        _opened.setdefault(scope, set()).add((digest_of(loop_id[0]), digest_of(loop_id[1:])))
+
+    async def before_effect(self, label: str, *, is_stored: bool) -> None:
+        """Hold the run or warn, if the loop's first effect is new and passes over those of another framework."""
+        async with self._lock:
+            if not (self._is_done or is_stored):
+                await self._check(label)
+            self._is_done = True
+
+    async def _check(self, label: str) -> None:
+        stored, execution = self._replay.stored, execution_of(self._scope)
+        labels = [*stored.undefined_labels(), *filter(stored.has_label, [*STEP_LABELS])]
+        others = [each for each in labels if each.startswith("tool/" if label == _GRAPH else _GRAPH)]
+        if not (others and execution) or execution.cancellation.early:  # The replay of a cancel has its own check.
+            return
+        with execution.suspension.calling(self._scope), outside_runs():
+            if passed := await self._after_other_tasks(others):
+                await self._diverge(label, passed)
+
+    async def _after_other_tasks(self, labels: list[str]) -> list[StoredCall]:
+        divergence, now_s = self._replay.divergence, asyncio.get_running_loop().time
+        begun_s = now_s()
+        while passed := await self._passed(labels):
+            quiet_s = now_s() - max(begun_s, divergence.asked_s)
+            if quiet_s >= (BUSY_OTHERS_S if divergence.is_busy() else OTHERS_S):
+                break
+            await self._replay.stored.until_asked(passed[0], OTHERS_S)
+        return passed
+
+    async def _passed(self, labels: list[str]) -> list[StoredCall]:
+        unasked = [each for label in labels for each in await self._replay.stored.unasked(self._scope, label)]
+        if not (passed := sorted(filter(self._is_passed, unasked), key=lambda each: each.seq)):
+            return []
+        skipped = loops_of_other_races(self._scope, self._contestants)
+        return [each for each in passed if _loop_of(each) not in skipped]
+
+    def _is_passed(self, stored: StoredCall) -> bool:
+        origin, notes = stored.origin, self._replay.notes
+        if not (stored.step and origin.effect) or "".join(origin.outer_ids[-1:]) != self._scope.id:
+            return False
+        is_replaced = notes.get(DIVERGED, stored.id) or notes.get(KEPT, stored.id)
+        return not (_loop_of(stored) in _opened[self._scope] or is_replaced or origin.in_handler or origin.is_skippable)
+
+    async def _diverge(self, label: str, passed: list[StoredCall]) -> None:
+        notes, decide, key = self._replay.notes, self._replay.divergence.decide, self._key
+        problem = (
+            f"it runs agent {self._name!r} and has passed over a turn of another framework, with its stored call of "
+            f"{passed[0].label}, so the effects of that turn may happen twice"
+        )
+        call = Call(self._scope.caller(), label, "", name=key, key=key)
+        call.identity = f"{key}/{key}"  # It matches no stored turn, so `keep` isn't offered.
+        value: dict[str, object]
+        if decide and (decision := await decide(call, passed[:1], problem)):
+            value = {"names": notes.drop([decision.hold])}
+        else:
+            warning = f"a run of agent {self._scope.run.agent[1]} goes another way in its replay: {problem}"
+            value = {"warning": warning}
+            if not is_dry_run():
+                warn_once(warning)
+        for each in passed:
+            if _loop_of(each) == _loop_of(passed[0]):
+                notes.add(DIVERGED, each.id, {"new": key, **(value if each is passed[0] else {})})
+
+
+def _loop_of(stored: StoredCall) -> tuple[str, str]:
+    return stored.origin.effect, stored.origin.identity.partition("/")[0]
