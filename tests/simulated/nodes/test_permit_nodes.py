@@ -8,7 +8,7 @@ import tallystick
 from tallystick import Limit, Unavailable
 from tallystick.testing import SimCluster
 from tallystick_node.consensus.replica import Replica
-from tallystick_node.storage.state.workflows import WORKFLOWS_FORMAT
+from tallystick_node.storage.state.workflow_schema import WORKFLOWS_FORMAT
 from tallystick_node.versions import Since
 from tests.seeds.restored_backups import restore_all
 from tests.simulated.harness.removal import database_path, verify_all

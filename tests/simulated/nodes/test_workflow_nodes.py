@@ -14,7 +14,7 @@ from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.sql_schema import FORMAT
-from tallystick_node.storage.state.workflows import INDEXED_FORMAT
+from tallystick_node.storage.state.workflow_schema import INDEXED_FORMAT
 from tallystick_node.versions import Since
 from tests.seeds.restored_backups import restore_all
 from tests.simulated.harness.removal import database_path, play, verify_all

@@ -23,7 +23,7 @@ from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.ancestry import own_mutation
 from tallystick_node.storage.state.leases import LEASE_SELECT, lease_of
 from tallystick_node.storage.state.logs import LOG_SELECT, log_of
-from tallystick_node.storage.state.workflows import WORKFLOWS_FORMAT
+from tallystick_node.storage.state.workflow_schema import WORKFLOWS_FORMAT
 
 LONG_LOG: Final = "?"
 """In place of the newest step of a log whose steps must be searched in batches, by `newest_step`."""

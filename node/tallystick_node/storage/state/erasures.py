@@ -22,7 +22,7 @@ from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
 from tallystick_node.storage.state.logs import LOG_SELECT, log_of
 from tallystick_node.storage.state.payloads import PAYLOAD_SELECT, payload_of
-from tallystick_node.storage.state.workflows import WORKFLOWS_FORMAT
+from tallystick_node.storage.state.workflow_schema import WORKFLOWS_FORMAT
 
 _ROW: Final = (0, "erasures")
 _ERASED_KEYS: Final = -1

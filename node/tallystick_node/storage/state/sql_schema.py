@@ -25,17 +25,13 @@ from tallystick_node.storage.state.leases import LEASE_TABLES
 from tallystick_node.storage.state.meta import AppliedState, save_members, save_meta
 from tallystick_node.storage.state.migrations import FORMAT_2, check_tables, from_1_to_2, from_2_to_3, from_3_to_4
 from tallystick_node.storage.state.payloads import PAYLOAD_TABLES
-from tallystick_node.storage.state.permits import PERMIT_TABLES
 from tallystick_node.storage.state.retention import RETENTION_TABLES
 from tallystick_node.storage.state.schemas import SCHEMA_TABLES
 from tallystick_node.storage.state.steps import STEP_TABLES
 from tallystick_node.storage.state.teams import TEAM_TABLES
-from tallystick_node.storage.state.workflows import (
-    BEGUN_INDEX,
-    BUDGETS_TABLE,
+from tallystick_node.storage.state.workflow_schema import (
     INDEXED_FORMAT,
-    USAGE_TABLE,
-    WORKFLOW_INDEX,
+    INDEXED_TABLES,
     WORKFLOW_TABLES,
     WORKFLOWS_FORMAT,
 )
@@ -70,7 +66,7 @@ _NEW_TABLES: Final = (
 _TABLES: Final = (*FORMAT_3, *_NEW_TABLES)
 _LATER_TABLES: Final = {
     WORKFLOWS_FORMAT: WORKFLOW_TABLES,
-    INDEXED_FORMAT: (*WORKFLOW_TABLES, *PERMIT_TABLES, WORKFLOW_INDEX, BEGUN_INDEX, BUDGETS_TABLE, USAGE_TABLE),
+    INDEXED_FORMAT: (*WORKFLOW_TABLES, *INDEXED_TABLES),
 }
 
 

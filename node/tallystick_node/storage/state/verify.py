@@ -45,7 +45,7 @@ from tallystick_node.storage.state.retention import retention_of
 from tallystick_node.storage.state.schemas import check_registry
 from tallystick_node.storage.state.steps import check_steps
 from tallystick_node.storage.state.teams import check_teams
-from tallystick_node.storage.state.workflows import check_workflows
+from tallystick_node.storage.state.workflow_schema import check_workflows
 
 _UNPAIRED_RETENTION_VERIFY: Final = {
     "an anchor": "SELECT 1 FROM anchors AS a LEFT JOIN kept_states AS k ON k.log = a.log AND k.seq = a.seq"

@@ -1,8 +1,4 @@
-"""Runs, their output, inboxes and schedules in SQLite.
-
-These tables make the format 5 of the database. The first command that needs them creates them, so a database keeps the
-format 4 for as long as an older node may have to read a copy of it. Format 6 is added in the same way.
-"""
+"""Reads and writes runs, their output, inboxes and schedules in the tables of `workflow_schema`."""
 # ruff: noqa: S608 - the statements are made of constants
 
 from __future__ import annotations
@@ -33,99 +29,28 @@ from tallystick_node.core.workflows.records import (
     WaitKind,
     Work,
 )
-from tallystick_node.storage.checksums import check_sum, row_sum
+from tallystick_node.storage.checksums import row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.limits import COUNTED_WORKFLOWS
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
 from tallystick_node.storage.state.due_rows import BEGUN_RUNS, DUE_SCHEDULES, QUEUED_RUNS, TIMED_RUNS, DueRows, Timed
-from tallystick_node.storage.state.permits import PERMIT_TABLES, SqlPermitTables
+from tallystick_node.storage.state.permits import SqlPermitTables
+from tallystick_node.storage.state.workflow_schema import (
+    INDEXED_FORMAT,
+    INDEXED_TABLES,
+    TABLES_OF_AGENTS,
+    TABLES_OF_RUNS,
+    WORKFLOW_TABLES,
+    WORKFLOWS_FORMAT,
+    checked_row,
+    portable,
+)
 
 T = TypeVar("T")
 
-WORKFLOWS_FORMAT: Final = 5
-INDEXED_FORMAT: Final = 6
-
-WORKFLOW_INDEX: Final = "CREATE INDEX runs_by_workflow ON runs (namespace, workflow, status, number)"
-BEGUN_INDEX: Final = """CREATE INDEX runs_begun ON runs (namespace, workflow, has_timer, ready_unix_ms, number, agent)
-    WHERE ready_unix_ms > 0 AND has_turn = 1"""
-BUDGETS_TABLE: Final = """CREATE TABLE budgets (
-    number INTEGER PRIMARY KEY, text BLOB NOT NULL, is_tightest INTEGER NOT NULL, spent TEXT NOT NULL,
-    upto_number INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT"""
-USAGE_TABLE: Final = """CREATE TABLE usage (
-    minute_unix_ms INTEGER NOT NULL, namespace TEXT NOT NULL, agent TEXT NOT NULL, workflow TEXT NOT NULL,
-    figures BLOB NOT NULL, sum INTEGER NOT NULL, PRIMARY KEY (minute_unix_ms, namespace, agent, workflow))
-    STRICT, WITHOUT ROWID"""
 MINUTE_MS: Final = 60_000
 
-WORKFLOW_TABLES: Final = (
-    """CREATE TABLE workflows (
-        id INTEGER PRIMARY KEY CHECK (id = 1),
-        last_number INTEGER NOT NULL, last_event INTEGER NOT NULL, is_paused INTEGER NOT NULL,
-        sum INTEGER NOT NULL) STRICT""",
-    """CREATE TABLE runs (
-        number INTEGER PRIMARY KEY,
-        namespace TEXT NOT NULL, agent TEXT NOT NULL, id TEXT NOT NULL, workflow TEXT NOT NULL, token TEXT NOT NULL,
-        fingerprint BLOB NOT NULL, actor TEXT NOT NULL, created_unix_ms INTEGER NOT NULL, due_unix_ms INTEGER NOT NULL,
-        parent INTEGER NOT NULL, schedule TEXT NOT NULL, has_timer INTEGER NOT NULL, timeout_ms INTEGER NOT NULL,
-        status INTEGER NOT NULL, cancel INTEGER NOT NULL, has_turn INTEGER NOT NULL, ready_unix_ms INTEGER NOT NULL,
-        started_unix_ms INTEGER NOT NULL, deadline_unix_ms INTEGER NOT NULL, ended_unix_ms INTEGER NOT NULL,
-        holder TEXT NOT NULL, claim TEXT NOT NULL, epoch INTEGER NOT NULL, max_recoveries INTEGER NOT NULL,
-        claims INTEGER NOT NULL, recoveries INTEGER NOT NULL, fruitless INTEGER NOT NULL, retries INTEGER NOT NULL,
-        first_seq INTEGER NOT NULL, read_seq INTEGER NOT NULL, last_seq INTEGER NOT NULL, outputs INTEGER NOT NULL,
-        output_bytes INTEGER NOT NULL, batch INTEGER NOT NULL, usage BLOB NOT NULL, continued_by TEXT NOT NULL,
-        sum INTEGER NOT NULL,
-        UNIQUE (namespace, agent, id)) STRICT""",
-    "CREATE INDEX runs_by_token ON runs (token)",
-    "CREATE INDEX runs_by_agent ON runs (namespace, agent, number)",
-    "CREATE INDEX runs_by_status ON runs (status, namespace, number)",
-    "CREATE INDEX runs_by_arguments ON runs (namespace, agent, fingerprint, number)",
-    "CREATE INDEX runs_in_queue ON runs (namespace, agent, has_turn DESC, due_unix_ms, number) WHERE status < 4",
-    """CREATE INDEX runs_ready ON runs (namespace, workflow, has_timer, ready_unix_ms, number, agent)
-        WHERE ready_unix_ms > 0""",
-    "CREATE INDEX runs_ready_by_agent ON runs (namespace, has_timer, agent) WHERE ready_unix_ms > 0",
-    "CREATE INDEX runs_by_holder ON runs (holder, claim) WHERE status = 2",
-    "CREATE INDEX runs_by_parent ON runs (parent) WHERE status < 4 AND parent > 0",
-    "CREATE INDEX runs_ended ON runs (ended_unix_ms) WHERE status >= 4",
-    "CREATE INDEX runs_ended_with_output ON runs (ended_unix_ms) WHERE status >= 4 AND output_bytes > 0",
-    """CREATE TABLE run_texts (
-        run INTEGER NOT NULL, which INTEGER NOT NULL, text BLOB NOT NULL, sum INTEGER NOT NULL,
-        PRIMARY KEY (run, which)) STRICT""",
-    """CREATE TABLE run_waits (
-        run INTEGER NOT NULL, kind INTEGER NOT NULL, name TEXT NOT NULL, namespace TEXT NOT NULL, sum INTEGER NOT NULL,
-        PRIMARY KEY (run, kind, name)) STRICT, WITHOUT ROWID""",
-    "CREATE INDEX run_waits_by_name ON run_waits (namespace, kind, name)",
-    """CREATE TABLE run_output (
-        run INTEGER NOT NULL, seq INTEGER NOT NULL,
-        kind INTEGER NOT NULL, step TEXT NOT NULL, attempt INTEGER NOT NULL, value BLOB NOT NULL, sum INTEGER NOT NULL,
-        PRIMARY KEY (run, seq)) STRICT""",
-    "CREATE INDEX run_output_by_step ON run_output (run, step, kind)",
-    """CREATE TABLE messages (
-        number INTEGER PRIMARY KEY,
-        namespace TEXT NOT NULL, agent TEXT NOT NULL, key TEXT NOT NULL, actor TEXT NOT NULL,
-        sent_unix_ms INTEGER NOT NULL, value BLOB NOT NULL, taker TEXT NOT NULL, taken_unix_ms INTEGER NOT NULL,
-        sum INTEGER NOT NULL,
-        UNIQUE (namespace, agent, key)) STRICT""",
-    "CREATE INDEX messages_by_taker ON messages (namespace, agent, taker, number)",
-    "CREATE INDEX messages_taken ON messages (taken_unix_ms) WHERE taken_unix_ms > 0",
-    """CREATE TABLE schedules (
-        number INTEGER PRIMARY KEY,
-        namespace TEXT NOT NULL, agent TEXT NOT NULL, name TEXT NOT NULL, workflow TEXT NOT NULL,
-        arguments BLOB NOT NULL, cron TEXT NOT NULL, timezone TEXT NOT NULL, actor TEXT NOT NULL,
-        due_unix_ms INTEGER NOT NULL, last_run INTEGER NOT NULL, sum INTEGER NOT NULL,
-        UNIQUE (namespace, agent, name)) STRICT""",
-    "CREATE INDEX schedules_due ON schedules (namespace, workflow, due_unix_ms, number, agent)",
-    """CREATE TABLE pending_cancels (
-        parent INTEGER PRIMARY KEY, why INTEGER NOT NULL, is_forced INTEGER NOT NULL,
-        after_number INTEGER NOT NULL, upto_number INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT""",
-    "CREATE TABLE pending_wakes (number INTEGER PRIMARY KEY, namespace TEXT NOT NULL, sum INTEGER NOT NULL) STRICT",
-    """CREATE TABLE payload_releases (
-        namespace TEXT NOT NULL, time_unix_ms INTEGER NOT NULL, agent TEXT NOT NULL, sum INTEGER NOT NULL,
-        PRIMARY KEY (namespace, time_unix_ms, agent)) STRICT, WITHOUT ROWID""",
-)
-
-_OF_RUNS: Final = ("run_texts", "run_waits", "run_output")
-_OF_AGENTS: Final = ("runs", "messages", "schedules")
 _AGENT: Final = "namespace = ? AND agent = ?"
 _IN_QUEUE: Final = f"INDEXED BY runs_in_queue WHERE {_AGENT} AND status < 4"
 _OF_HOLDER: Final = "INDEXED BY runs_by_holder WHERE status = 2 AND holder = ?"
@@ -239,7 +164,7 @@ class SqlWorkflowTables:
 
     def index_by_workflow(self) -> None:
         if not self._is_indexed:
-            for statement in (WORKFLOW_INDEX, BEGUN_INDEX, BUDGETS_TABLE, USAGE_TABLE, *PERMIT_TABLES):
+            for statement in INDEXED_TABLES:
                 self._sql.execute(statement)
             self._sql.execute(f"PRAGMA user_version = {INDEXED_FORMAT}")
             self._is_indexed = True
@@ -532,7 +457,7 @@ class SqlWorkflowTables:
 
     def remove_run(self, run: RunRecord) -> None:
         self._pass_links_up(run.namespace, run.number)
-        for table in _OF_RUNS:
+        for table in TABLES_OF_RUNS:
             self._delete(table, "run = ?", run.number)
         self._delete("runs", "number = ?", run.number)
         self.remove_budget(run.number)
@@ -541,7 +466,7 @@ class SqlWorkflowTables:
 
     def remove_agent(self, target: Target) -> Sequence[int]:
         names = target[:2]
-        if not any(self._number(f"SELECT 1 FROM {table} WHERE {_AGENT} LIMIT 1", *names) for table in _OF_AGENTS):
+        if not any(self._number(f"SELECT 1 FROM {table} WHERE {_AGENT} LIMIT 1", *names) for table in TABLES_OF_AGENTS):
             return ()
         waits = f"run_waits WHERE namespace = runs.namespace AND kind = {WaitKind.RUN} AND name = CAST(number AS TEXT)"
         query = f"SELECT number FROM runs {_IN_QUEUE} AND EXISTS (SELECT 1 FROM {waits}) ORDER BY number"
@@ -551,21 +476,21 @@ class SqlWorkflowTables:
             f"SELECT number FROM runs WHERE {_AGENT} AND {has_links} ORDER BY number", names
         ):
             self._pass_links_up(target.namespace, number)
-        for table in _OF_RUNS:
+        for table in TABLES_OF_RUNS:
             self._delete(table, f"run IN (SELECT number FROM runs WHERE {_AGENT})", *names)
         for (number,) in self._sql.rows(f"SELECT number FROM runs WHERE {_AGENT}", names):
             self._forget(number)
         for table in ("runs", "schedules") if self.may_have_budgets else ():
             for (number,) in self._sql.rows(f"SELECT number FROM {table} WHERE {_AGENT} ORDER BY number", names):
                 self.remove_budget(number)
-        for table in _OF_AGENTS:
+        for table in TABLES_OF_AGENTS:
             self._delete(table, _AGENT, *names)
         self._note(target)
         return awaited
 
     def count_rows(self, target: Target, limit: int) -> int:
         tables = [
-            *(f"{table} WHERE {_AGENT}" for table in _OF_AGENTS),
+            *(f"{table} WHERE {_AGENT}" for table in TABLES_OF_AGENTS),
             f"runs CROSS JOIN run_output ON run = number WHERE {_AGENT}",
         ]
         count = 0
@@ -729,7 +654,7 @@ class SqlWorkflowTables:
         query = "SELECT * FROM run_output WHERE run = ? AND seq > ? ORDER BY seq LIMIT ?"
         with closing(self._sql.each(query, (number, after_seq, limit))) as rows:
             for row in rows:
-                _, seq, kind, step, attempt, value = _checked(self._sql, "run_output", row)
+                _, seq, kind, step, attempt, value = checked_row(self._sql, "run_output", row)
                 found.append((seq, OutputEvent(OutputKind(kind), step, attempt, value)))
                 if (max_bytes := max_bytes - len(value)) < 0:
                     break
@@ -865,7 +790,7 @@ class SqlWorkflowTables:
     def _select(self, table: str, which: str, *values: Value) -> list[list[Any]]:
         """Return rows without their checksums, which are verified."""
         rows = self._sql.rows(f"SELECT * FROM {table} {which}", values) if self.exist else ()
-        return [_checked(self._sql, table, row) for row in rows]
+        return [checked_row(self._sql, table, row) for row in rows]
 
     def _number(self, query: str, *values: Value) -> int:
         row = self._repeated(self._sql.row, query, values) if self.exist else None
@@ -877,13 +802,13 @@ class SqlWorkflowTables:
 
     def _record_change(self, table: str, row: Sequence[Value]) -> int:
         """Add a row to the hash of the command, and return its checksum."""
-        total = row_sum(*_portable(row))
+        total = row_sum(*portable(row))
         self._changes.append(b"+%b %d" % (table.encode(), total))
         return total
 
     def _delete(self, table: str, which: str, *values: Value) -> None:
         self._sql.execute(f"DELETE FROM {table} WHERE {which}", values)
-        self._changes.append(b"-%b %d" % (table.encode(), row_sum(*_portable(values))))
+        self._changes.append(b"-%b %d" % (table.encode(), row_sum(*portable(values))))
 
     def _note(self, target: Target, news: Sequence[WorkerNews] = ()) -> None:
         if self._changed_agents is not None:
@@ -906,36 +831,5 @@ def pause_workflows(sql: SqliteConnection) -> None:
         tables.set_paused(is_paused=True)
 
 
-def check_workflows(sql: SqliteConnection) -> None:
-    """Raise DatabaseDamagedError if a row of workflows is damaged, or lacks the row that it belongs to."""
-    if sql.format < WORKFLOWS_FORMAT:
-        return
-    later = ("budgets", "usage", "permits", "permit_times") if sql.format >= INDEXED_FORMAT else ()
-    for table in ("workflows", *later, "pending_cancels", "pending_wakes", "payload_releases", *_OF_AGENTS, *_OF_RUNS):
-        with closing(sql.each(f"SELECT * FROM {table}")) as rows:
-            for row in rows:
-                _checked(sql, table, row)
-    unpaired = [
-        *(["permits WHERE run AND run NOT IN (SELECT number FROM runs WHERE status < 4)"] if later else []),
-        "runs WHERE NOT EXISTS (SELECT 1 FROM run_texts WHERE run = number AND which = 1)",
-        *(f"{table} WHERE run NOT IN (SELECT number FROM runs)" for table in _OF_RUNS),
-        *(f"{table} WHERE (namespace, agent) NOT IN (SELECT namespace, agent FROM logs)" for table in _OF_AGENTS),
-    ]
-    for which in unpaired:
-        if sql.row(f"SELECT 1 FROM {which} LIMIT 1") is not None:
-            raise DatabaseDamagedError(sql.path, f"a row of {which.split()[0]} has no matching row in another table")
-
-
 def _sortable(number: int) -> str:
     return f"{number:016}"
-
-
-def _checked(sql: SqliteConnection, table: str, row: Sequence[Any]) -> list[Any]:
-    *columns, stored = row
-    check_sum(sql.path, f"a row of {table}", stored, *_portable(columns))
-    return columns
-
-
-def _portable(columns: Sequence[Value]) -> list[Value]:
-    """Return the values for a checksum. It takes the `repr` of a text, which for new characters depends on Python."""
-    return [each.encode() if type(each) is str and not each.isascii() else each for each in columns]

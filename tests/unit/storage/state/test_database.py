@@ -21,7 +21,7 @@ from tallystick_node.core.types import Operation, OperationKind, Refusal
 from tallystick_node.storage.errors import UnknownFormatError
 from tallystick_node.storage.state.database import Database, Entry
 from tallystick_node.storage.state.queries import At, AtCheckpoint, AtSeq, AtTime, Head
-from tallystick_node.storage.state.workflows import INDEXED_FORMAT
+from tallystick_node.storage.state.workflow_schema import INDEXED_FORMAT
 from tests.unit.storage.state.helpers import append, apply_each, checkpoint, delete_agent, rows_digest, set_op, target
 
 

@@ -26,7 +26,7 @@ from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
 from tallystick_node.storage.encryption.databases import encrypted_databases
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError
-from tallystick_node.storage.state import workflows
+from tallystick_node.storage.state import workflow_schema, workflows
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.sql_schema import FORMAT
 from tallystick_node.storage.state.verify import verify
@@ -141,9 +141,9 @@ def test_the_format_changes_only_with_the_first_row(store):
     assert (store.database._sql.format, store.database.position) == (FORMAT, 1)
     assert store.rows.first_due(Work("demo", ["w"], "a", ""), NOW) is None
     store.start()
-    assert store.database._sql.format == workflows.WORKFLOWS_FORMAT
+    assert store.database._sql.format == workflow_schema.WORKFLOWS_FORMAT
     store.start("b", has_marks=True)
-    assert store.database._sql.format == workflows.INDEXED_FORMAT
+    assert store.database._sql.format == workflow_schema.INDEXED_FORMAT
     assert [run.agent for run in store.rows.listed(workflows.RunFilter("demo", workflow="w"), 0, 9)[0]] == ["b", "a"]
 
 
