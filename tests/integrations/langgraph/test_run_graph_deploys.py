@@ -2,8 +2,10 @@
 
 import asyncio
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
+from langchain_core.messages import ToolMessage
 from langchain_core.tools import tool
 from langgraph.graph import END, START, StateGraph
 from langgraph.prebuilt import ToolNode
@@ -12,7 +14,16 @@ from langgraph.types import Command, Send, interrupt
 import tallystick
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import simulate, world
-from tests.integrations.langgraph.test_run_graph import State, answer_next, charge, deploy, job, outcome, sequence
+from tests.integrations.langgraph.test_run_graph import (
+    Model,
+    State,
+    answer_next,
+    charge,
+    deploy,
+    job,
+    outcome,
+    sequence,
+)
 from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
@@ -306,7 +317,8 @@ def test_parallel_tasks_do_not_take_the_edges_of_two_graphs(around, old, new):
     assert len(world.bank) == 1
 
 
-def test_parallel_tasks_that_all_wait_may_take_a_new_edge_one_after_another():
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_parallel_tasks_that_all_wait_may_take_a_new_edge_but_not_two(is_rolled_back):
     async def ask():
         interrupt("Go on?")
 
@@ -317,13 +329,20 @@ def test_parallel_tasks_that_all_wait_may_take_a_new_edge_one_after_another():
     async def scenario(_cluster, client):
         async with client.worker(job):
             await has_status(run := await client.agent("ann").start(job), "waiting")
-            deploy(fanned_out([ask, ask_twice], "middleware", "pay"))
+            deploy(new)
             for question in [each async for each in client.questions()]:
                 await client.answer(question, "yes")
-            await answer_next(client, run, "yes")
+            await answer_next(client, run, lambda _: deploy(old if is_rolled_back else new) or "yes")
+            if is_rolled_back:
+                with pytest.raises(tallystick.Invalid, match="the graph no longer has"):
+                    await run.result(timeout_s=60)
+                assert not world.bank
+                deploy(new)
+                await run.retry()
             await run.result(timeout_s=60)
 
-    deploy(fanned_out([ask, ask_twice], "pay"))
+    old, new = fanned_out([ask, ask_twice], "pay"), fanned_out([ask, ask_twice], "middleware", "pay")
+    deploy(old)
     simulate(scenario)
     assert len(world.bank) == 1
 
@@ -357,6 +376,69 @@ def in_tool_node(graph):
 
 def in_tool(graph):
     return ordering(lambda: graph.ainvoke({"log": []}))
+
+
+def delegating(*names, hook="abefore_model", goto=()):
+    """Return a graph whose tool invokes an agent with middleware. That agent makes two calls at once, and then pays."""
+    agents, middleware = map(pytest.importorskip, ["langchain.agents", "langchain.agents.middleware"])
+
+    class Script(Model):
+        async def parts(self, messages):
+            yield "ok"
+            rounds = {0: ["look", "ask"], 1: ["pay"]}
+            for name in rounds.get(sum(each.role == "assistant" for each in messages), ()):
+                yield SimpleNamespace(id=name, name=name, arguments={})
+
+    async def look():
+        """Finish at once."""
+        world.begun["look"] += 1
+
+    async def ask():
+        """Wait for an answer."""
+        await confirm()
+        world.begun["ask"] += 1
+        return Command(update={"messages": [ToolMessage("yes", tool_call_id="ask")]}, goto=goto)
+
+    async def run_hook(self, state, runtime):
+        if is_direct and self.name == "A":
+            await pay()
+
+    is_direct = hook == "aafter_agent"
+    tools = [tool(each, return_direct=is_direct) for each in (look, ask, pay)]
+    hooks = [type(name, (middleware.AgentMiddleware,), {hook: run_hook})() for name in names]
+    return ordering(lambda: agents.create_agent(Script(), tools, middleware=hooks).ainvoke({"messages": ["Pay."]}))
+
+
+@pytest.mark.long(keep=3)
+@pytest.mark.parametrize(
+    ("old", "new", "then", "hook"),
+    [
+        ("", "A", "", "abefore_model"),
+        ("", "A", "A", "abefore_model"),
+        ("A", "", "A", "abefore_model"),
+        ("AB", "BA", "AB", "abefore_model"),
+        ("A", "AB", "A", "aafter_agent"),
+    ],
+)
+def test_changed_middleware_does_not_split_the_loop_of_a_subagent(old, new, then, hook):
+    old, new, then = (delegating(*names, hook=hook) for names in (old, new, then))
+    refused(old, new, "a subgraph of task/n0.*Deploy the earlier graph", then=then)
+    assert (len(world.bank), world.begun["look"], world.begun["ask"]) == (1, 1, 1)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize(("new", "goto"), [("A", ()), ("AB", ()), ("A", "model")])
+def test_a_subagent_continues_if_its_tools_keep_their_edge(new, goto):
+    deploy(delegating("A", goto=goto))
+    outcome(job, answers=[lambda _: deploy(delegating(*new, goto=goto)) or True])
+    assert len(world.bank) == 1
+
+
+def test_no_retry_is_advised_once_the_subgraph_of_a_tool_has_stored_the_edges_of_two_graphs():
+    deploy(in_tool(fanned_out([idle, confirm], "removed", "pay")))
+    with pytest.raises(tallystick.Invalid, match="a retry could run the nodes after them twice"):
+        outcome(job, answers=[lambda _: deploy(in_tool(fanned_out([idle, confirm], "pay"))) or True])
+    assert not world.bank
 
 
 def sending(name):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final, TypeAlias
 
 from langchain_core.messages import AIMessage, ToolMessage
@@ -19,6 +19,8 @@ Shape: TypeAlias = dict[str, dict[str, Any]]
 
 DEPLOY_EARLIER: Final = "Deploy the earlier graph and retry the run, or send the message again in a new run"
 _DUE: Final = "branch:to:"
+_AFTER_TOOLS: Final = ((f"{_DUE}model", ".before_model"), (".after_agent",))
+"""The two chains of nodes to which the tools of a LangChain agent lead, as the endings of their channels."""
 
 
 def shape_of(graph: object) -> Shape:
@@ -65,6 +67,28 @@ def lost_edges(found: CheckpointTuple, tasks: Sequence[PregelTask], old: Shape, 
         for end in _led_to([each[1:] for each in writes if each[0] == task.id])
         if end in old[task.name]["next"] and end not in new[task.name]["next"]
     }
+
+
+def rival_edges(taken: Collection[str], channels: Collection[str]) -> set[str]:
+    """Return the channels that enter a chain of middleware at another node than the step's finished tasks have.
+
+    All tools of an agent enter a chain at its first node, so this shows a deploy even if the graph's shape is unknown.
+    In other graphs, unchanged routing code may lead parallel tasks to different nodes.
+    """
+    rivals = set[str]()
+    for endings in _AFTER_TOOLS:
+        old, new = (
+            {name for name in each if name.startswith(_DUE) and name.endswith(endings)} for each in (taken, channels)
+        )
+        if old and old.isdisjoint(new):
+            rivals |= new
+    return rivals
+
+
+def mixes_edges(found: CheckpointTuple, written: set[str]) -> bool:
+    """Return whether other edges have joined those that a checkpoint's finished tasks had taken when it was read."""
+    taken = {name for _, name, _ in found.pending_writes or () if name.startswith(_DUE)}
+    return bool(taken) and any(name.startswith(_DUE) for name in written - taken)
 
 
 def lost_tools(found: CheckpointTuple | None, old: Shape, new: Shape) -> set[str]:

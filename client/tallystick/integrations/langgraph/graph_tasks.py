@@ -42,7 +42,13 @@ from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
-from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, due_nodes, skips_node
+from tallystick.integrations.langgraph.graph_shape import (
+    DEPLOY_EARLIER,
+    due_nodes,
+    mixes_edges,
+    rival_edges,
+    skips_node,
+)
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 from tallystick.runs.current import CURRENT
@@ -64,6 +70,10 @@ _REPEATS_TASKS: Final = not is_at_least("langgraph", "1.3")
 _REPEATED: Final = (
     "LangGraph 1.2 has continued a subgraph, and repeats the finished tasks beside an unfinished one there. They keep "
     "their effect keys, but check their other effects, and upgrade LangGraph"
+)
+_NO_RETRY: Final = (
+    "Its parallel tasks have taken the edges of two graphs, so a retry could run the nodes after them twice. Check "
+    "which effects have happened, and send the message again in a new run"
 )
 _NS: Final = "langgraph_checkpoint_ns"
 _LOOK_AGAIN_S: Final = 0.5
@@ -136,11 +146,11 @@ class Part:
             calls, part = calls + len(part.inner), part.parent
         return calls == 1 and self.scope.may_suspend
 
-    def refuse_subgraph(self) -> Invalid:
+    def refuse_subgraph(
+        self, change: str = "no longer has a node or join at which it has stopped", advice: str = DEPLOY_EARLIER
+    ) -> Invalid:
         """Return the error for a changed subgraph. It also ends the task if its code catches it."""
-        refusal = self.refusal = Invalid(
-            f"a subgraph of {self.label} no longer has a node or join at which it has stopped. {DEPLOY_EARLIER}"
-        )
+        refusal = self.refusal = Invalid(f"a subgraph of {self.label} {change}. {advice}")
         return refusal
 
     def timeout_error(self) -> TimeoutError:
@@ -192,6 +202,8 @@ class GraphTasks(BaseCallbackHandler):
         self._due: dict[str, tuple[CheckpointTuple, Part]] = {}
         """By the `ns` of a subgraph that continues, its checkpoint and its caller, until its due nodes have run."""
         self._continued: dict[UUID, str] = {}
+        self._written: dict[tuple[str, str], set[str]] = {}
+        """By the `ns` and id of such a checkpoint, the channels that its tasks have written."""
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
         self._root.is_silent = is_subagent  # A subagent writes for another model.
         self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
@@ -266,15 +278,26 @@ class GraphTasks(BaseCallbackHandler):
         if found and due_nodes(found):  # LangGraph changes the checkpoint in place.
             self._due[ns] = found._replace(checkpoint=copy_checkpoint(found.checkpoint)), task
             self._continued[run_id] = ns
-            if _REPEATS_TASKS and any(channel not in NO_OUTPUT for _, channel, _ in found.pending_writes or ()):
+            written = self._written[ns, found.checkpoint["id"]] = {each[1] for each in found.pending_writes or ()}
+            if _REPEATS_TASKS and written - NO_OUTPUT:
                 warn_once(_REPEATED)
                 self._on_loop(partial(self._run.replay.notes.add_warning, digest_of(["repeated tasks"]), _REPEATED))
 
+    def without_rival_edges(self, ns: str, checkpoint_id: str, writes: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
+        """Keep the result of a task, but no edge that would split a subagent's loop when the run is retried."""
+        written, channels = self._written.get((ns, checkpoint_id), set()), {name for name, _ in writes}
+        kept = channels - rival_edges(written.copy(), channels)
+        written.update(kept)
+        return [each for each in writes if each[0] in kept]
+
     def check_checkpoint(self, ns: str, new: Checkpoint | None) -> None:
-        """Refuse the checkpoint of a subgraph that has skipped a due node. None stands for one with new input."""
+        """Refuse the checkpoint of a subgraph that has skipped a node or split its loop. None stands for new input."""
         if (due := self._due.pop(ns, None)) and new:
+            written, channels = {*self._written.get((ns, due[0].checkpoint["id"]), ())}, {*new["channel_values"]}
             if skips_node(due[0], new):
-                raise due[1].refuse_subgraph()
+                raise due[1].refuse_subgraph(advice=_NO_RETRY if mixes_edges(due[0], written) else DEPLOY_EARLIER)
+            if rival_edges(channels & written, channels - written):
+                raise due[1].refuse_subgraph("has other middleware than when its parallel tool calls began")
             if due_nodes(due[0]) & due_nodes(after := CheckpointTuple({}, new, {})):
                 self._due[ns] = after, due[1]
 

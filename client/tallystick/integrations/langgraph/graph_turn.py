@@ -218,7 +218,9 @@ class _Turn:
         """Only this loop may emit text, also if a renamed graph continues in a copy of it."""
         self._name = ""
         self._checked_answers: dict[str, int] = {}
-        self._saver = parts_of(saver).for_workflow(self._before_write, check_subgraph, self._checked_answers)
+        self._saver = parts_of(saver).for_workflow(
+            self._before_write, check_subgraph, self._kept_output, self._checked_answers
+        )
         counts = {name: _value_of_turn(lambda: self._name) for name in _RUN_COUNTS & graph.channels.keys()}
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
         if graph.cache is None:
@@ -555,9 +557,7 @@ class _Turn:
         self._stored_tasks.add(task)
         if not task and self._tasks:
             self._tasks.check_checkpoint(place.ns, new)
-        if not task and self._stored_shape != self._shape:
-            self._stored_shape = self._shape
-            run.loop.call_soon_threadsafe(self._note_shape)
+            self._note_shape()
         if not (task or place.ns):
             self._checkpoints += 1
             if self._checkpoints > 1 and not self._start and not run.replay.notes.get(BEGUN, self._name):
@@ -571,8 +571,16 @@ class _Turn:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._flush(), run.loop))
         return not over.done()
 
+    def _kept_output(self, ns: str, checkpoint_id: str, writes: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
+        self._note_shape()
+        return self._tasks.without_rival_edges(ns, checkpoint_id, writes) if self._tasks else writes
+
     def _note_shape(self) -> None:
-        self._scope.run.replay.notes.replace(BEGUN, self._shape_key, {"shape": self._shape})
+        """Note the graph before a checkpoint or a finished task stores one of its edges."""
+        if self._stored_shape != self._shape:
+            run = self._scope.run
+            run.loop.call_soon_threadsafe(run.replay.notes.replace, BEGUN, self._shape_key, {"shape": self._shape})
+            self._stored_shape = self._shape
 
     async def _flush(self) -> None:
         with outside_runs():

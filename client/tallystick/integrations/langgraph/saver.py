@@ -55,6 +55,8 @@ Graph: TypeAlias = "Pregel[Any, Any, Any, Any]"
 AfterRead: TypeAlias = Callable[[str, CheckpointTuple | None], None]
 BeforeWrite: TypeAlias = Callable[[Place, str, Sequence[Interrupt], int, Checkpoint | None], Awaitable[bool]]
 """Gets the task of a write, its interrupts and number of answers, or a step's checkpoint. False drops the write."""
+KeptOutput: TypeAlias = Callable[[str, str, list[tuple[str, Any]]], list[tuple[str, Any]]]
+"""Gets the namespace, the checkpoint id and the writes of a finished task, and returns the writes to store."""
 
 _WRITING: Final = ("put", "aput", "put_writes", "aput_writes")
 
@@ -67,7 +69,7 @@ class SaverParts(NamedTuple):
     in_flight: InFlight
     running_tasks: RunningTasks
     stored_values: Callable[[Client, Place, str], Awaitable[Sequence[object]]]
-    for_workflow: Callable[[BeforeWrite, AfterRead, Mapping[str, int]], TallystickSaver]
+    for_workflow: Callable[[BeforeWrite, AfterRead, KeptOutput, Mapping[str, int]], TallystickSaver]
 
 
 class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
@@ -108,6 +110,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         self._asks = questions
         self._before_write: BeforeWrite | None = None
         self._after_read: AfterRead = lambda _ns, _found: None
+        self._kept_output: KeptOutput | None = None
         self._checked_answers: Mapping[str, int] | None = None
         self._cache = Cache()
         self._histories: Recent[deltas.Known] = Recent()
@@ -414,7 +417,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         )
 
     def _for_workflow(
-        self, before_write: BeforeWrite, after_read: AfterRead, checked_answers: Mapping[str, int]
+        self, before_write: BeforeWrite, after_read: AfterRead, kept: KeptOutput, checked_answers: Mapping[str, int]
     ) -> TallystickSaver:
         """Return a saver that shares everything with this one, but leaves the questions to a workflow.
 
@@ -423,7 +426,11 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         """
         saver = copy.copy(self)
         vars(saver).update(
-            _asks=False, _before_write=before_write, _after_read=after_read, _checked_answers=checked_answers
+            _asks=False,
+            _before_write=before_write,
+            _after_read=after_read,
+            _kept_output=kept,
+            _checked_answers=checked_answers,
         )
         return saver
 
@@ -622,6 +629,8 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         if self._before_write and ERROR in dict(pairs):
             # With its output, a node whose edge has failed would count as finished, and the graph would end there.
             pairs = [pair for pair in pairs if pair[0].startswith((RESUME, ERROR.rstrip("_")))]
+        elif self._kept_output and dict(pairs).keys() - interrupts.NO_OUTPUT:
+            pairs = self._kept_output(place.ns, checkpoint_id, pairs)
         blobs = [(channel, values.dump(self.serde, value)) for channel, value in pairs]
         self._warnings.check(self.serde, [blob for _, blob in blobs])
         call = TaskWrites(checkpoint_id, task_id, task_path, blobs, {} if run is None else run.marks(checkpoint_id))
