@@ -3902,6 +3902,8 @@ class SyncRunHandle(Generic[ResultT]):
 
         If that was the error of a child, the worker that continues the run retries the child too.
         Steps that the run has undone still count as done, so this logs a warning if an effect followed that error.
+        A step that has finished in a `finally` or `except` block keeps its result too, so the same call isn't made
+        again when the retry leaves that block. If setup and cleanup must both happen again, start a new run.
 
         Raises:
             Conflict: `RUN_CONFLICT`, the run has not failed.
