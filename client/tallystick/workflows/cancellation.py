@@ -163,7 +163,7 @@ class Cancellation:
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call."""
-        self.progress.call_ends(call)
+        self.progress.call_ends(call, error)
         self._making.pop(call.key, None)
         self._outermost.pop(call.name, None)
         self._tasks.pop(call.name, None)

@@ -17,7 +17,9 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.divergence import BUSY_OTHERS_S, OTHERS_S
+from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import LIMIT
+from tallystick.runs.log import StoredStep
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
@@ -30,6 +32,7 @@ _WARNING_KEY: Final = digest_of(["new error"])
 _EARLY_KEY: Final = digest_of(["early cancel"])
 
 logger = logging.getLogger(__name__)
+logger.addFilter(lambda _record: not is_dry_run())
 
 
 class CancelledReplay:
@@ -76,8 +79,7 @@ class CancelledReplay:
         if call.label == LIMIT and not call.caller.scope.inside:
             if await self._is_early(call, 0 if self._has_added_block else OTHERS_S):
                 self._has_added_block = True
-                await replay.keep(call, None)
-                return True
+                return await self._enter_block(call)
         elif self.may_hold and await self._is_early(call, 2 * OTHERS_S):  # Added blocks come first,
             await divergence.check(call)
             if call.name == name and await self._is_early(call, 4 * OTHERS_S):  # and then calls that can be kept.
@@ -99,6 +101,10 @@ class CancelledReplay:
             self._replay.notes.withdraw(filter(None, [self._replay.notes.get(DIVERGED, _EARLY_KEY)]))
             self._replay.notes.add_warning(_WARNING_KEY, warning)
 
+    async def _enter_block(self, call: Call) -> bool:
+        await self._replay.keep(call, None)
+        return True
+
     def _error_at(self, call: Call) -> str:
         """After a new call, an error may be the result of that call rather than of changed code."""
         return self._errors.at(call) if self._cancellation.is_replaying else ""
@@ -108,10 +114,14 @@ class CancelledReplay:
         progress = self._progress
         if not self._cancellation.is_replaying or call.caller.scope.inside or self._replay.stored.get(call.name):
             return False
-        if progress.waits:
-            return not progress.has_waited_in(call) and progress.lacks_wait()
-        may_have_waited = call.label in WAITS or call.is_limited
-        return not may_have_waited and progress.lacks_newest_call() and not self._cancellation.may_continue()
+        if progress.waits and not progress.has_waited_in(call):
+            return progress.lacks_wait()
+        if call.label == LIMIT or call.is_limited:  # Tasks may have got their permits in another order.
+            return False
+        is_behind = progress.lacks_call_before_waits() if progress.waits else progress.lacks_newest_call()
+        if not is_behind or (call.label in WAITS and progress.has_outrun_calls()):
+            return False
+        return not self._cancellation.may_continue()
 
     async def _is_early(self, call: Call, patience_s: float) -> bool:
         """Return whether the replay is still behind once the run's other tasks have come to rest."""
@@ -123,4 +133,34 @@ class CancelledReplay:
             if quiet_s >= patience_s and (quiet_s >= BUSY_OTHERS_S or not self._cancellation.may_continue()):
                 return True
             await (self._replay.stored.until_asked(effect, OTHERS_S) if effect else asyncio.sleep(OTHERS_S))
+        return False
+
+
+class DryCancelledReplay(CancelledReplay):
+    """Reaches the same verdicts for `Client.check_runs`, but stores nothing and holds no run."""
+
+    _held_at = ""
+    begins_cleanup = False
+    """This replay is the first to get the cancel, so the calls of its cleanup are new with any code."""
+
+    def problem(self) -> str:
+        """Once the replay is over, say why a worker would hold the run or warn about its cancel, or return ""."""
+        if self._held_at:
+            return (
+                f"it would be held, because its cancel would stop the replay at a new call of {self._held_at}, and "
+                "may skip a cleanup"
+            )
+        if self.begins_cleanup and (self._progress.unasked_effect() or self._replay.notes.get(DIVERGED, _EARLY_KEY)):
+            return "its cancel would stop the replay before it has come as far as the run had, and may skip a cleanup"
+        return ""
+
+    async def hold(self, call: Call) -> None:
+        self._held_at = self._held_at or call.label
+
+    def warn_if_early(self) -> None:
+        self.begins_cleanup = True
+        super().warn_if_early()
+
+    async def _enter_block(self, call: Call) -> bool:
+        call.found = StoredStep(is_completed=True)
         return False

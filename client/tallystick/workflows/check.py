@@ -28,6 +28,7 @@ from tallystick.runs.scope import outside_runs
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import watching_threads
 from tallystick.v1 import workflow_pb2
+from tallystick.workflows.cancelled_replay import DryCancelledReplay
 from tallystick.workflows.code import suspended
 from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.decorator import Workflow
@@ -184,6 +185,7 @@ class _DryExecution(Execution):
         errors = NewErrors(self._scope, self.cancellation.progress)
         self._replay.control = self._dry = _DryControl(errors, run, store, *parts)
         self._replay.divergence.decide = self._note_hold
+        self._cancelled_replay = self._dry_cancel = DryCancelledReplay(self._scope, self.cancellation, self._hold)
         self._why_held = ""
         self._limit_s, self._has_tried_write = checker.limit_s, False
         awaits = (
@@ -204,7 +206,6 @@ class _DryExecution(Execution):
         if not run.has_run_before:
             return result
         await self._load()
-        self._replay.before_cancel = self.cancellation.early = None  # They would write, or hold the run.
         fill = self._scope.first_defaults
         function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict, fill=fill)
         with self._scope.entered():
@@ -217,14 +218,18 @@ class _DryExecution(Execution):
             self.suspension.mark_over(unwinds=True)
             await asyncio.wait([code], timeout=_UNWIND_S)
             code.cancel()
-        problem = self._why_held or problem or await self._hidden_error(code)
+        problem = self._why_held or problem or await self._hidden_error(code) or self._dry_cancel.problem()
         repeated = tuple(each.short_name for each in await self._unasked_effects())
         unchecked = tuple(each.short_name for each in await self._unreached_effects())
         new_call = await self._new_call(or_wait=bool(repeated))
         return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)
 
-    async def _note_hold(self, _call: Call, _passed: Sequence[StoredCall], problem: str) -> None:
-        if self._replay.divergence.is_strict and not self.cancellation.is_delivered:
+    async def _note_hold(self, call: Call, _passed: Sequence[StoredCall], problem: str) -> None:
+        if not self._replay.divergence.is_strict or self.cancellation.is_delivered:
+            return
+        if self.cancellation.is_wanted:
+            await self._dry_cancel.hold(call)
+        else:
             self._why_held = f"it would be held, because in its replay {problem}"
 
     async def _forget(self, names: Collection[str]) -> None:
@@ -279,7 +284,7 @@ class _DryExecution(Execution):
         stored = self._replay.stored.by_name
         new = [each.label for each in self._dry.stopped if each.found is None and each.name not in stored]
         new += ["a write outside steps"] * self._has_tried_write
-        if not (self._was_waiting or await self._unasked()):
+        if self._dry_cancel.begins_cleanup or not (self._was_waiting or await self._unasked()):
             return ""
         return next((each for each in new if each not in WAITS), new[0] if new and or_wait else "")
 

@@ -1,7 +1,8 @@
 """What is stored about how far a run has come, so that a replay doesn't get its cancel before that point.
 
 Most waits store nothing until they end. So a run that has made an effect notes in which calls it is suspended. The note
-has their places. A reworded question has another place, since nothing distinguishes it from one that was added.
+has their places, and the last call that had returned before them. A reworded question has another place, since nothing
+distinguishes it from one that was added. A wait that is added directly before an equal one is taken for that one.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.identity import ASK
-from tallystick.runs.notes import BEGUN, FAILURE, WINNER
+from tallystick.runs.notes import BEGUN, FAILURE, WAIT, WINNER
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
@@ -33,6 +34,7 @@ class Progress:
         self.is_loaded = self._has_effect = False
         self._scope, self._replay, self._retries = scope, scope.run.replay, retries
         self._key = digest_of(["suspended", retries])
+        self._last_returned = ""
         self._calls: list[StoredCall] = []
         self._effects: list[StoredCall] = []
 
@@ -41,15 +43,17 @@ class Progress:
         if not call.caller.scope.inside:
             self.open[call.key] = call
 
-    def call_ends(self, call: Call) -> None:
+    def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call."""
-        self.open.pop(call.key, None)
+        if self.open.pop(call.key, None) and error is None:
+            self._last_returned = call.name
         self._has_effect |= bool(call.effect) or call.once_per is not None or self._replay.reads_key(call.label)
 
     def note_waits(self) -> None:
         """Remember the calls in which the run is being suspended."""
         if self.open and (self._has_effect or self._replay.notes.get(BEGUN, self._key)):
-            self._replay.notes.replace(BEGUN, self._key, {"waits": self._open_places()})
+            after = list({digest_of(self._last_returned)} & self._scope.asked)
+            self._replay.notes.replace(BEGUN, self._key, {"waits": self._open_places(), "after": after})
 
     @cached_property
     def waits(self) -> Counter[str]:
@@ -62,7 +66,14 @@ class Progress:
 
     def has_waited_in(self, call: Call) -> bool:
         """Return whether this is one of those calls."""
-        return _place(call) in self.waits
+        if (place := self._place(call)) != call.label:
+            return place in self.waits
+        return self.waits[place] > sum(count for each, count in self.waits.items() if each.startswith(f"{place}:"))
+
+    def lacks_call_before_waits(self) -> bool:
+        """Return whether the code has yet to ask for the last call that had returned before those."""
+        note = self._replay.notes.get(BEGUN, self._key)
+        return note is not None and not self._scope.asked.issuperset(note.value.get("after", ()))
 
     def lacks_wait(self) -> bool:
         """Return whether the code has yet to come to one of those calls."""
@@ -92,22 +103,31 @@ class Progress:
         call = self.unasked_call()
         return self._has_effect and not self._retries and call is not None and _last_seq(call) == self._newest_seq
 
+    def has_outrun_calls(self) -> bool:
+        """Return whether the code has passed over calls like the newest unasked one, as it does with a heartbeat."""
+        newest, scope, calls = self.unasked_call(), self._scope, self._replay.stored.by_name.values()
+        reached_seq = max((_last_seq(each) for each in calls if each.id in scope.asked), default=0)
+        return newest is not None and any(
+            each.label == newest.label and each.seq < reached_seq and each.is_unasked(scope) for each in calls
+        )
+
     @cached_property
     def _newest_seq(self) -> int:
         stored = self._replay.stored
         return max(map(_last_seq, [*stored.by_name.values(), *stored.lasting.values()]), default=0)
 
     def _open_places(self) -> list[str]:
-        return [name for each in self.open.values() for name in sorted({each.label, _place(each)})]
+        return [name for each in self.open.values() for name in sorted({each.label, self._place(each)})]
+
+    def _place(self, call: Call) -> str:
+        # Only a sleep for a duration has this note, and its key alone identifies it.
+        has_duration = call.label == "agent.sleep" and self._replay.notes.get(WAIT, call.key)
+        return f"{call.label}:{call.digest}" if has_duration or call.label in _PLACED_BY_ARGUMENTS else call.label
 
     def _last_unasked(self, calls: list[StoredCall]) -> StoredCall | None:
         while calls and not calls[-1].is_unasked(self._scope):
             calls.pop()
         return calls[-1] if calls else None
-
-
-def _place(call: Call) -> str:
-    return f"{call.label}:{call.digest}" if call.label in _PLACED_BY_ARGUMENTS else call.label
 
 
 def _last_seq(call: StoredCall) -> int:

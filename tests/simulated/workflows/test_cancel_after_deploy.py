@@ -1,7 +1,7 @@
 """Changed code doesn't cost a cancelled run its cleanup."""
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 
@@ -414,3 +414,141 @@ async def test_a_fallback_that_has_waited_for_its_permit_is_not_a_new_call(clust
     async with client.worker(deployed, strict=True):
         await has_status(run, "cancelled")
     assert not (await run.info()).warnings
+
+
+def sleep(agent):
+    return agent.sleep(1000)
+
+
+def receive(agent):
+    return agent.receive()
+
+
+def before_a_step(wait):
+    async def change(agent):
+        await added(wait)(agent)
+        await think("same")
+
+    return after_the_payment(change, wait)
+
+
+async def added_race(agent):
+    await (agent.first(turn=book(agent), late=sleep(agent)) if code.prompt == "new" else book(agent))
+
+
+async def cancelled_after_kill(cluster, client, body):
+    code.body = body
+    async with killed_afterwards(cluster, deployed):
+        run = await client.agent("a").start(deployed)
+        await cluster.sleep(1.5)
+    code.prompt = "new"
+    await run.cancel()
+    return run
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize(
+    ("body", "is_killed"),
+    [
+        *((before_a_step(wait), is_killed) for wait in (sleep, receive) for is_killed in (False, True)),
+        (before_a_step(lambda agent: agent.ask("Sure?")), True),
+        (after_the_payment(added(lambda agent: agent.sleep(5, key="added")), sleep), False),
+        (after_the_payment(lambda _: think(code.prompt)), False),
+        (added_race, False),
+    ],
+)
+@simulated()
+async def test_the_check_and_the_worker_both_notice_an_early_cancel(cluster, client, body, is_killed, strict):
+    run = await (cancelled_after_kill(cluster, client, body) if is_killed else cancelled_after_deploy(client, body))
+    (result,) = await client.check_runs(deployed, strict=strict)
+    async with client.worker(deployed, strict=strict):
+        if strict:
+            await is_held(run)
+            code.prompt = "old"
+            assert (await checked(client)).is_unchanged
+            await cluster.sleep(HOLD_S)
+            await has_cleaned_up(run)
+        else:
+            await has_status(run, "cancelled")
+            assert "cleanup was skipped" in str((await run.info()).warnings)
+    assert "may skip a cleanup" in result.problem
+    assert ("would be held" in result.problem) == strict
+
+
+async def left_wait(agent):
+    with suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.ensure_future(agent.receive()), 0.5)
+    await think("same")
+
+
+async def background_wait(agent):
+    task = asyncio.ensure_future(sleep(agent))
+    await asyncio.wait([task], timeout=0.5)
+    await think("same")
+    task.cancel()
+
+
+async def unanswered_question(agent):
+    with suppress(TimeoutError):
+        await agent.ask("Sure?", timeout_s=0)
+    await think("same")
+
+
+def lost_wait(agent):
+    return agent.first(message=agent.receive(), thought=think("same"))
+
+
+async def loser_with_cleanup(agent):
+    async def loser():
+        try:
+            await agent.receive()
+        finally:
+            await spend("new", 0.3)
+
+    await agent.first(message=loser(), late=agent.sleep(0.3))
+
+
+async def heartbeat(_agent):
+    async def beat():
+        while True:
+            await asyncio.sleep(0.1)
+            await think("beat")
+
+    task = asyncio.create_task(beat())
+    await spend("new", 0.6)
+    task.cancel()
+
+
+async def late_heartbeat(_agent):
+    work = asyncio.ensure_future(spend("new", 0.6))
+    while not work.done():
+        await asyncio.sleep(0.1)
+        await think("beat")
+
+
+async def parallel_steps(_agent):
+    tasks = [asyncio.ensure_future(spend("new", seconds)) for seconds in (0.1, 0.5)]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+
+
+HARMLESS = (
+    left_wait,
+    background_wait,
+    unanswered_question,
+    lost_wait,
+    loser_with_cleanup,
+    heartbeat,
+    late_heartbeat,
+    parallel_steps,
+)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("body", [added_limit, *map(after_the_payment, HARMLESS)])
+@simulated()
+async def test_the_check_and_the_worker_both_pass_a_harmless_wait(cluster, client, body, is_killed):
+    run = await (cancelled_after_kill(cluster, client, body) if is_killed else cancelled_after_deploy(client, body))
+    (result,) = await client.check_runs(deployed, strict=True)
+    async with client.worker(deployed, strict=True):
+        await has_cleaned_up(run)
+    assert result.is_unchanged
