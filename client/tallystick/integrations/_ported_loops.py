@@ -1,16 +1,17 @@
-"""Notice that a deploy has ported an agent to or from LangGraph, whose stored calls no other framework can use."""
+"""Notice that a deploy has ported an agent to another framework, which can't use its stored calls."""
 
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Final
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick.errors import Invalid
 from tallystick.integrations._loop_races import loops_of_other_races
 from tallystick.runs.contestants import Contestant
-from tallystick.runs.divergence import BUSY_OTHERS_S, OTHERS_S
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import STEP_LABELS
 from tallystick.runs.notes import DIVERGED, KEPT
@@ -50,18 +51,10 @@ class PortCheck:
         if not (others and execution) or execution.cancellation.early:  # The replay of a cancel has its own check.
             return
         with execution.suspension.calling(self._scope), outside_runs():
-            if passed := await self._after_other_tasks(others):
+            find, now_s = partial(self._passed, others), self._scope.run.loop.time()
+            passed = await find()
+            if passed and (passed := await self._replay.divergence.after_other_tasks(passed, find, now_s)):
                 await self._diverge(label, passed)
-
-    async def _after_other_tasks(self, labels: list[str]) -> list[StoredCall]:
-        divergence, now_s = self._replay.divergence, asyncio.get_running_loop().time
-        begun_s = now_s()
-        while passed := await self._passed(labels):
-            quiet_s = now_s() - max(begun_s, divergence.asked_s)
-            if quiet_s >= (BUSY_OTHERS_S if divergence.is_busy() else OTHERS_S):
-                break
-            await self._replay.stored.until_asked(passed[0], OTHERS_S)
-        return passed
 
     async def _passed(self, labels: list[str]) -> list[StoredCall]:
         unasked = [each for label in labels for each in await self._replay.stored.unasked(self._scope, label)]
@@ -81,7 +74,8 @@ class PortCheck:
         notes, decide, key = self._replay.notes, self._replay.divergence.decide, self._key
         problem = (
             f"it runs agent {self._name!r} and has passed over a turn of another framework, with its stored call of "
-            f"{passed[0].label}, so the effects of that turn may happen twice"
+            f"{passed[0].label}, so the effects of that turn may happen twice. If the code still runs that turn too, "
+            "as in a task that waits for a lock, this is a different call, which should be made"
         )
         call = Call(self._scope.caller(), label, "", name=key, key=key)
         call.identity = f"{key}/{key}"  # It matches no stored turn, so `keep` isn't offered.
@@ -96,6 +90,16 @@ class PortCheck:
         for each in passed:
             if _loop_of(each) == _loop_of(passed[0]):
                 notes.add(DIVERGED, each.id, {"new": key, **(value if each is passed[0] else {})})
+
+
+def check_own_reply(name: str, stored: dict[str, JSON], *, is_openai: bool) -> None:
+    """Refuse a reply of the other adapter. Those for OpenAI's SDK and Pydantic AI give their calls the same names."""
+    if ("output" in stored) != is_openai:
+        raise Invalid(
+            f"agent {name!r} has begun its turn in this run with another framework, whose stored replies it can't "
+            "use. Retry the run with the earlier code, and give the new workflow another name",
+            metadata={"loop": name},
+        )
 
 
 def _loop_of(stored: StoredCall) -> tuple[str, str]:

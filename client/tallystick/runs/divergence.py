@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -158,7 +159,7 @@ class Divergence:
             return False  # An earlier execution got this far.
         self.checked.add(call)
         try:
-            if passed := await self._after_other_tasks(call, passed):
+            if passed := await self.after_other_tasks(passed, lambda: self.candidates.of(call)):
                 await self._diverge(call, passed)
                 self._noted.add(call.name)
         finally:
@@ -211,12 +212,18 @@ class Divergence:
         if left or self.mixed_up:
             await self._notes.write()
 
-    async def _after_other_tasks(self, call: Call, passed: list[StoredCall]) -> list[StoredCall]:
+    async def after_other_tasks(
+        self, passed: list[StoredCall], find: Callable[[], Awaitable[list[StoredCall]]], since_s: float = -math.inf
+    ) -> list[StoredCall]:
+        """Give the run's other tasks time to ask for the passed calls, and return those that `find` still finds.
+
+        That time counts from the last request for a stored call, or from `since_s` if that is later.
+        """
         now_s = asyncio.get_running_loop().time
-        left_s = self.asked_s + OTHERS_S - now_s()
+        left_s = max(since_s, self.asked_s) + OTHERS_S - now_s()
         while True:
             await self._stored.until_asked(passed[-1], max(left_s, _LEAST_S))
-            passed, quiet_s = await self.candidates.of(call), now_s() - self.asked_s
+            passed, quiet_s = await find(), now_s() - max(since_s, self.asked_s)
             if not passed or quiet_s >= BUSY_OTHERS_S or (quiet_s >= OTHERS_S and not self.is_busy()):
                 return passed
             left_s = OTHERS_S - quiet_s % OTHERS_S

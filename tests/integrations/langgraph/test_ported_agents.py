@@ -140,3 +140,36 @@ def test_cancelling_the_held_run_does_not_let_it_pay(old, new, is_subagent):
         assert paid == [old]
 
     with_waiting_run((lambda: call_as_tool("lead", work)) if is_subagent else work, check)
+
+
+@pytest.mark.parametrize("delay", ["none", "stored", "outside steps"])
+def test_two_frameworks_behind_a_lock_are_held_only_if_the_replay_swaps_them(old, new, delay):
+    paid = []
+
+    async def body():
+        agent, lock = tallystick.current_run().agent, asyncio.Lock()
+
+        async def earlier():
+            if delay != "none":
+                await (agent.sleep(5) if delay == "stored" else asyncio.sleep(5))
+            async with lock:
+                await pay_with(old, paid, asks=False)
+
+        async def later():
+            await agent.ask("Again?")
+            async with lock:
+                await pay_with(new, paid, asks=False)
+
+        await asyncio.gather(later(), earlier())
+
+    async def check(client, run):
+        await answer(client, value=True)
+        if delay == "outside steps":  # Nothing shows which framework the task at the lock will use.
+            await asyncio.sleep(50)
+            assert "waits for a lock" in (await run.info()).detail
+            await answer(client, "repeat")
+        await run.result()
+        assert paid == [old, new]
+        assert not (await run.info()).warnings
+
+    with_waiting_run(body, check)

@@ -43,6 +43,7 @@ from tallystick.integrations._loops import (
     tallying,
     unsupported,
 )
+from tallystick.integrations._ported_loops import check_own_reply
 from tallystick.integrations._reply_text import ReplyText
 from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.values import Suspended
@@ -214,6 +215,7 @@ class DurableCopies:
             return {"output": output, "usage": serialize_usage(reply.usage), "response_id": reply.response_id, **more}
 
         stored = await self.loop.call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
+        check_own_reply(self.loop.name, stored, is_openai=True)
         self._replies += 1
         self._keep_if_final(stored["output"])
         if not self.final_reply:

@@ -45,6 +45,7 @@ from tallystick.integrations import _loops
 from tallystick.integrations._late_results import ToolThreads, as_job
 from tallystick.integrations._loop_ends import is_cut_for_good
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
+from tallystick.integrations._ported_loops import check_own_reply
 from tallystick.integrations._reply_text import ReplyText
 from tallystick.integrations.pydantic_ai._checks import (
     has_model_hooks,
@@ -389,6 +390,8 @@ class _Step:
 
         on_late = partial(_keep_late_result, ctx, codec) if is_tool and _is_blocking(params) else None
         stored = await loop.call(label, place, attempt, retry, is_tool=is_tool, on_late=on_late)
+        if isinstance(kind, durable.ModelRequestId):
+            check_own_reply(self.name, stored, is_openai=False)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
         if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
             ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
