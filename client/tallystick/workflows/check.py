@@ -22,6 +22,7 @@ from tallystick.runs.candidates import is_unmarked_effect
 from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP
 from tallystick.runs.limit_block import AROUND, entry_digest
 from tallystick.runs.log import AgentLog, StoredStep
+from tallystick.runs.notes import BEGUN
 from tallystick.runs.permits import Permit
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
@@ -220,7 +221,7 @@ class _DryExecution(Execution):
             code.cancel()
         problem = self._why_held or problem or await self._hidden_error(code) or self._dry_cancel.problem()
         repeated = tuple(each.short_name for each in await self._unasked_effects())
-        unchecked = tuple(each.short_name for each in await self._unreached_effects())
+        unchecked = tuple(each.short_name for each in [*await self._unreached_effects(), *self._unreached_questions()])
         new_call = await self._new_call(or_wait=bool(repeated))
         return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)
 
@@ -321,6 +322,14 @@ class _DryExecution(Execution):
             and await divergence.candidates.may_have_happened(each)
         ]
         return effects + [each for each in begun if each.label.startswith(CHILD)]
+
+    def _unreached_questions(self) -> list[StoredCall]:
+        """Return the questions at which the program's own code waits inside the unfinished calls."""
+        replay, outer = self._replay, {digest_of(call.name) for call in self._dry.stopped}
+        in_tools = [note for note in replay.notes.of_kind(BEGUN) if note.value.get("asked_in") in outer]
+        in_steps = [note for each in outer for note in replay.asked_in.get(each, ())]
+        names = sorted({note.value["call"] for note in in_tools + in_steps})
+        return [StoredCall(name, digest_of(name)) for name in names if not replay.has_result(name)]
 
     def _is_effect(self, stored: StoredCall) -> bool:
         origin, label = stored.origin, stored.label

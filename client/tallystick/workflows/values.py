@@ -126,8 +126,9 @@ class RunCheck:
         new_call: the first call that the new code would make and the earlier code didn't, such as "shop.think"; or "".
         may_repeat: the stored effects that the replay had not asked for when it stopped.
         problem: says why the run cannot continue with the new code; otherwise "".
-        unchecked: the stored effects inside unfinished steps, tools and nodes, and the unfinished plain children. The
-            check enters none of those, so a change to their code may repeat an effect even if `is_safe` is true.
+        unchecked: the stored effects and open questions inside unfinished steps, tools and nodes, and the unfinished
+            plain children. The check enters none of those, so a change to their code may repeat an effect or lose an
+            answer even if `is_safe` is true.
     """
 
     agent: str
