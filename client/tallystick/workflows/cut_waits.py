@@ -107,6 +107,12 @@ class CutWaits:
                 if self._is_futile(question_id):
                     await self._withdraw(question_id)
 
+    async def withdraw_before_cancel(self) -> None:
+        """Withdraw the unanswered questions of a run that is held before its cancel, which will cut them off."""
+        for question_id in list(self._questions):
+            self._note(question_id, is_cut=True)
+        await self.withdraw_questions()
+
     @cached_property
     def _questions(self) -> dict[str, Note]:
         return {note.value["awaits"]: note for note in self._notes.of_kind(BEGUN) if "awaits" in note.value}

@@ -29,6 +29,7 @@ from tallystick.workflows.arguments import Arguments, without_details
 from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Execution, check_no_budget, current_execution
+from tallystick.workflows.hold import resolve_command
 from tallystick.workflows.kept_children import agent_of_kept
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
@@ -226,9 +227,16 @@ class RunHandle(Generic[ResultT]):
             answers = cast("dict[str, list[str]]", (await questions.get(self._agent, held)).response_schema)["enum"]
             answer = f"{verb} {call.strip().removeprefix(f'{steps_name(run.token)}:')}" if call else verb
             if answer not in answers:
-                names = ", ".join(each.removeprefix(f"{verb} ") for each in answers if each.startswith(f"{verb} "))
-                advice = f"name one of these calls, of which the oldest is first: {names}" if names else "name no call"
-                if not any(each.startswith(verb) for each in answers):
+                names = [each.removeprefix(f"{verb} ") for each in answers if each.startswith(f"{verb} ")]
+                if names:
+                    command = resolve_command(self._store.namespace, self._agent, self._id, verb, "--call", names[0])
+                    advice = (
+                        f"name a stored call, as in `{command}`, or with call= in Python. `tallystick run show` has "
+                        f"their times and results. These calls fit, and the oldest is first: {', '.join(names)}"
+                    )
+                elif verb in answers:
+                    advice = "name no call"
+                else:
                     advice = "deploy the earlier code or use 'repeat', since no stored call fits 'keep'"
                 raise Invalid(f"to resolve run {self._id!r}, {advice}", metadata={"field": "call"})
             await questions.answer(held, answer, self._agent, None)

@@ -43,6 +43,12 @@ _KEY: Final = digest_of(HELD)
 logger = logging.getLogger(__name__)
 
 
+def resolve_command(namespace: str, agent: str, run_id: str, *decision: str) -> str:
+    """Return the command line that decides about a held run."""
+    options = [] if namespace == "default" else ["--namespace", namespace]
+    return shlex.join(["tallystick", "run", "resolve", *options, agent, run_id, *decision])
+
+
 class Hold:
     """The hold of one execution, and the decision about that of the execution before it."""
 
@@ -145,6 +151,8 @@ class Hold:
         knows_cancel = self._cancellation.is_wanted  # One that comes later wakes the run at once.
         try:
             await self._suspension.steps_have_ended()
+            if knows_cancel:
+                await self._waits.cuts.withdraw_before_cancel()
             divergence, now_unix_ms = self._run.replay.divergence, await self._waits.now_unix_ms()
             # A decision about a parallel call may have taken one of the stored ones.
             passed = await divergence.candidates.of(call) or passed
@@ -176,32 +184,32 @@ class Hold:
     ) -> None:
         _, agent, branch = self._run.agent
         keepable = [each for each in passed if await self._can_keep(call, each)]
-        text = f"it is held, because {self._explained(call, passed, problem, can_keep=bool(keepable))}"
+        text = f"it is held, because {self._explained(call, passed, problem, keepable)}"
         if self._stored.outputs and not self._cancellation.is_wanted:
             text += ". If a replaced step has emitted text, the run's output keeps both that and the new text"
         answers: list[JSON] = ["keep", "repeat"] if keepable else ["repeat"]
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
         if len(passed) > 1:
             shown = "; ".join([await self._described(each) for each in passed[:_SHOWN]])
-            text += f". {len(passed)} stored calls fit, so name one with --call{BEFORE_RESULTS}{shown}"
+            text += f". {len(passed)} stored calls fit, so choose the right one with --call{BEFORE_RESULTS}{shown}"
             answers = ["repeat", *(f"keep {each.short_name}" for each in keepable)]
             answers += [f"repeat {each.short_name}" for each in passed]
         schema: JSON = {"type": "string", "enum": answers}
         await self._people.store(Question(question_id, agent, branch, self._run.name, text, schema, now_unix_ms))
 
-    def _explained(self, call: Call, passed: Sequence[StoredCall], problem: str, *, can_keep: bool) -> str:
+    def _explained(self, call: Call, passed: Sequence[StoredCall], problem: str, keepable: Sequence[StoredCall]) -> str:
         """Return the reason for a hold, and what a person can do about it."""
         namespace, agent, _ = self._run.agent
-        options = [] if namespace == "default" else ["--namespace", namespace]
-        command = shlex.join(["tallystick", "run", "resolve", *options, agent, self._stored.id])
+        command, can_keep = resolve_command(namespace, agent, self._stored.id), bool(keepable)
+        keep = shlex.join(["keep", "--call", keepable[0].short_name]) if can_keep and len(passed) > 1 else "keep"
         if self._cancellation.is_wanted:
-            keep = f", or use the stored call with `{command} keep`" if can_keep else ""
+            or_keep = f", or use the stored call with `{command} {keep}`" if can_keep else ""
             reworded = ". Choose that if you have only reworded its open question" if call.label == ASK else ""
             raised = f". The replay has raised {problem}" if problem and not passed else ""
             return (
                 f"its cancel would stop the replay at a new call of {call.label}, and may skip the cleanup of its "
-                f"stored effects. Deploy the earlier code again{keep}. With `{command} repeat`, the run is cancelled "
-                f"at that call, which isn't made{raised or reworded}"
+                f"stored effects. Deploy the earlier code again{or_keep}. With `{command} repeat`, the run is "
+                f"cancelled at that call, which isn't made{raised or reworded}"
             )
         if not can_keep and not call.label.startswith(CHILD):
             return (
@@ -216,13 +224,13 @@ class Hold:
             )
         if self._run.replay.divergence.lost_tasks:
             return (
-                f"in its retry {problem}. Make the call with `{command} repeat`. With `keep` in place of `repeat`, it "
-                "gets the stored call's result"
+                f"in its retry {problem}. Make the call with `{command} repeat`. With `{keep}` in place of `repeat`, "
+                "it gets the stored call's result"
             )
         if any(each.label == LIMIT for each in self._cancellation.progress.open.values()):
             problem += ". Another task waits at agent.limit. If the stored call belongs to that task, don't keep it"
         return (
-            f"in its replay {problem}. Deploy the earlier code again, or use the stored call with `{command} keep`. "
+            f"in its replay {problem}. Deploy the earlier code again, or use the stored call with `{command} {keep}`. "
             "With `repeat` in place of `keep`, the call is made again"
         )
 

@@ -291,6 +291,24 @@ async def test_a_held_run_is_listed_and_the_command_in_its_text_resolves_it(clus
 
 @pytest.mark.slow
 @simulated()
+async def test_a_hold_and_its_refusal_give_a_command_that_names_one_of_several_calls(cluster, client, says):
+    async def body(_agent):
+        return [await deploys.pay(order, f"{deploys.code.prompt} {order}") for order in (1, 2)]
+
+    deploys.code.prompt, deploys.code.hangs = "old", False
+    run = await deploys.before_deploy(client, body)
+    async with client.worker(deploys.deployed, strict=True):
+        command = (await deploys.is_held(run)).detail.split("`")[1]
+        _, *words = command.split()
+        assert f"`{command}`" in (await says(cluster, *words[:-2])).err
+        assert not (await says(cluster, *words)).code
+        await deploys.is_held(run)
+        await run.resolve("keep")
+        assert await run.result() == ["old 1", "old 2"]
+
+
+@pytest.mark.slow
+@simulated()
 async def test_show_has_the_warning_about_a_repeated_effect(cluster, client, says):
     deploys.code.prompt, deploys.code.hangs = "old", False
     run = await deploys.before_deploy(client, deploys.refund)
