@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import nullcontext
 from functools import cached_property
 from typing import Final
 
@@ -11,11 +12,17 @@ from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._missed_answers import MissedAnswers
 from tallystick.integrations._moved_keys import check_first_key
+from tallystick.integrations._ported_loops import PortCheck
 from tallystick.runs.candidates import CANDIDATES
+from tallystick.runs.contestants import contestants_in
+from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import ASK, CHILD, NOTE, STEP_LABELS, call_digest, call_name
 from tallystick.runs.notes import KEPT, PASSED
+from tallystick.runs.replay import outer_of
 from tallystick.runs.scope import Action, Scope, outside_runs
+from tallystick.runs.step_function import StepCall
 from tallystick.runs.stored_calls import StoredCall
+from tallystick.workflows.execution import execution_of
 
 APPROVAL: Final = "approval/"
 _OF_ADAPTERS: Final = (APPROVAL, "model/", "tool/", "agent/", "output/", "withdraw/", "session/", "conversation/")
@@ -89,6 +96,27 @@ async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[obj
         raise refusal
     answers.check_end(scope, tool)
     return result
+
+
+async def check_before_approval(scope: Scope, tool_call: StepCall, port_check: PortCheck | None) -> str:
+    """Hold the run or warn as a tool call itself would, since a no can't undo the stored call that it repeats.
+
+    Return the name of the call that a person has let it keep, or "".
+    """
+    run, divergence, execution = scope.run, scope.run.replay.divergence, execution_of(scope)
+    call = run.describe(scope.caller(), tool_call)
+    call.name = call_name(run.name, call.label, call.digest, scope.counts.lowest_free(call.digest))
+    call.cause = Origin(outer=outer_of(scope), effect=call.effect, identity=call.identity).cause
+    divergence.take_kept_name(call)
+    ends_here = any(each.has_lost and not each.is_stopped for each in contestants_in(scope))
+    is_cancelled = execution and execution.cancellation.is_wanted  # The replay of a cancel has its own check.
+    if not (ends_here or is_cancelled or run.replay.stored.get(call.name)):
+        if port_check:
+            await port_check.before_effect(call.label, is_stored=False)
+        if run.replay.stored.has_label(call.label):
+            with execution.suspension.calling(scope) if execution else nullcontext(), outside_runs():
+                await divergence.check(call)
+    return call.name if call.is_kept else ""
 
 
 async def check_replaced_steps(scope: Scope, name: str, *, has_key: bool) -> None:

@@ -58,7 +58,7 @@ class LoopEnd:
         scope = self._scope
         while True:
             name = call_name(scope.run.name, label, digest, scope.counts.lowest_free(digest))
-            if not self._note("rejected", name) or self._note("stands", name):
+            if not self.is_made_again(name):
                 break
             scope.counts.next(digest)
             scope.record_call(name)
@@ -77,6 +77,10 @@ class LoopEnd:
             self._unfinished.pop(name, None)
             raise
         self._unfinished.pop(name, None)
+
+    def is_made_again(self, name: str) -> bool:
+        """Return whether a retry has dropped the rejected result of this call."""
+        return bool(self._note("rejected", name) and not self._note("stands", name))
 
     async def reject(self, error: Exception, names: list[str]) -> None:
         """Let these results stand only while the code handles the error. A retry makes their calls again."""

@@ -32,7 +32,13 @@ from tallystick._model.json import JSON
 from tallystick._model.limit import Limit
 from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, Refused
 from tallystick.integrations._late_results import call_blocking
-from tallystick.integrations._loop_changes import APPROVAL, ToolCalls, call_checked, check_replaced_steps
+from tallystick.integrations._loop_changes import (
+    APPROVAL,
+    ToolCalls,
+    call_checked,
+    check_before_approval,
+    check_replaced_steps,
+)
 from tallystick.integrations._loop_ends import LoopEnd, is_cut_for_good
 from tallystick.integrations._loop_races import take_count
 from tallystick.integrations._moved_keys import has_taken_key
@@ -354,13 +360,27 @@ class Loop:
         has_acted = (made and made.step and made.step.is_completed) or has_taken_key(_scope(), name)
         if has_acted and not was_asked and digest_of(name) not in _scope().asked:
             return True  # A deploy has added the approval since that call, which no answer could undo.
-        if not made and self.tool_calls.was_refused(f"approval/{tool}", place):
+        notes = _scope().run.replay.notes
+        if not (made or notes.get(KEPT, digest_of(name))) and self.tool_calls.was_refused(f"approval/{tool}", place):
             return False
+        keeps_approval = notes.get(KEPT, digest_of(self._first_name(f"approval/{tool}", place)))
+        if not (was_asked or keeps_approval or is_hosted) and await self._keeps_result(f"tool/{tool}", place):
+            return True
         asked = self._stored(f"approval/{tool}", place)
         was_answered = bool(asked and asked.step and asked.step.is_completed)
         stores_begin = bool(self.options and self.options.tool.limit) and not is_hosted
         self._note_start(f"tool/{tool}", place, may_have_run=was_answered and not (is_blocked or stores_begin))
         return await self.call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True) is True
+
+    async def _keeps_result(self, label: str, place: JSON) -> bool:
+        """Return whether a person has given a tool call the result of another, so that the tool won't run."""
+        scope, step = _scope(), replace(_STEP, label=label, name=label, is_tool=True, loop_input=self.input_digest)
+        name = await check_before_approval(scope, step.call((self.id, place, None), {}), self.port_check)
+        is_made_again = self.end and self.end.is_made_again(self._first_name(label, place))
+        if is_made_again or not scope.run.replay.has_result(name):
+            return False
+        scope.record_call(name)  # The call may wait for other approvals, whose checks must not find this result.
+        return True
 
 
 def first_call_name(label: str, place: JSON, inside: str, loop_id: JSON) -> str:

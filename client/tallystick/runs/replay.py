@@ -436,7 +436,7 @@ class Replay:
         """Check a call of `agent.step` in a plain run or inside a step. It stores and finds its outcome by itself."""
         call, divergence = Call(caller, NAMED_STEP, digest_of([NAMED_STEP, name]), name, once_per=()), self.divergence
         if self.stored.lasting:
-            call.cause = Origin(outer=",".join(each.id for each in caller.scope.chain[1 : 1 + _OUTER_STEPS])).cause
+            call.cause = Origin(outer=outer_of(caller.scope)).cause
             divergence.ask_for(call)
             with outside_runs():
                 if self.stored.get(call.name):
@@ -479,7 +479,7 @@ class Replay:
         if caller.made_for:
             _check_asked_ahead(call)
         site = caller.site if caller.made_for or caller.within else ""
-        outer = ",".join([each.id for each in scope.chain[1 : 1 + _OUTER_STEPS]])
+        outer = outer_of(scope)
         outer_done = classes = ""
         if call.effect and (step := next((each for each in scope.after_done if each.made_for or each.within), None)):
             outer_done = f"{step.made_for}/{step.site}/{step.within}"
@@ -750,6 +750,11 @@ class Replay:
         if scope.cancelled and not ((task := asyncio.current_task()) and task.cancelling()):
             pitfalls.call_was_cancelled(scope.cancelled)
             scope.cancelled = ""
+
+
+def outer_of(scope: Scope) -> str:
+    """Return `Origin.outer` for the calls in a scope."""
+    return ",".join([each.id for each in scope.chain[1 : 1 + _OUTER_STEPS]])
 
 
 async def _before_outcome(call: Call) -> None:

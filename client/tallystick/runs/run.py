@@ -157,7 +157,7 @@ class Run:
                     error = given_up.error
                 raise error
 
-        describe = self._once.describe if step.once_per else self._describe
+        describe = self._once.describe if step.once_per else self.describe
         with self._alone(caller.scope, step.label) if step.identified_by == () else nullcontext():
             call = describe(caller, step_call)
             call.is_limited = step.retry.limit is not None
@@ -205,7 +205,8 @@ class Run:
         finally:
             self._counted_steps.remove((scope, label))
 
-    def _describe(self, caller: Caller, step_call: StepCall) -> Call:
+    def describe(self, caller: Caller, step_call: StepCall) -> Call:
+        """Return the call of a step without `once_per`, before the replay has identified it."""
         step, inside, identity = step_call.step, caller.scope.inside, step_call.identity
         call = Call(caller, step.label, call_digest(step.label, inside, identity), step=step_call)
         if step.takes_key and not CURRENT.is_narrowed:

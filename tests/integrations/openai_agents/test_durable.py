@@ -16,6 +16,7 @@ import tallystick
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent, run_agent_streamed
 from tallystick.runs.pitfalls import warn_once
 from tests.integrations import durable_scenario as scenario
+from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import check_late_result, check_result_after_deadline
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute, replayed
@@ -85,9 +86,9 @@ class TestScenario(scenario.DurableScenario, SavedTurns):
         return [*map(message, await TallystickSessions(client).session(name).get_items())]
 
 
-class TestLoop(LoopChecks, InterruptedLoops):
-    async def say(self, text, *, pay=None, asks=True, **options):
-        return await answer(bot(pay, asks=asks), text, **options)
+class TestLoop(LoopChecks, DeployedQuestions, InterruptedLoops):
+    async def say(self, text, *, pay=None, asks=True, name="bot", **options):
+        return await answer(bot(pay, asks=asks).clone(name=name), text, **options)
 
 
 @pytest.mark.long(keep=1)

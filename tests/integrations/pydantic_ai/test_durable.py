@@ -28,6 +28,7 @@ from pydantic_ai.usage import RequestUsage
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations import durable_scenario as scenario
+from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import check_late_result, check_result_after_deadline
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute
@@ -67,10 +68,10 @@ async def respond(messages, _info):
     return ModelResponse([ToolCallPart(each.name, each.arguments, str(at)) for at, each in enumerate(parts)])
 
 
-def bot(pay=None, *, asks=True, **options):
+def bot(pay=None, *, asks=True, name="bot", **options):
     tools = [pay or scenario.pay, Tool(scenario.refund, requires_approval=asks)]
     model, durability = ScenarioModel(respond, stream_function=stream), TallystickDurability(**options)
-    return Agent(model, name="bot", instructions=world.prompt, tools=tools, capabilities=[durability])
+    return Agent(model, name=name, instructions=world.prompt, tools=tools, capabilities=[durability])
 
 
 async def answer(agent, text="buy"):
@@ -103,7 +104,7 @@ class TestScenario(scenario.DurableScenario, SavedTurns):
         return plain(found.messages if found else [])
 
 
-class TestLoop(LoopChecks, InterruptedLoops):
+class TestLoop(LoopChecks, DeployedQuestions, InterruptedLoops):
     async def say(self, text, *, key=None, **options):
         return (await bot(**options).run(text, metadata={"tallystick_key": key})).output
 

@@ -1,0 +1,123 @@
+"""What a deploy does to the approvals and questions of a turn."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+import tallystick
+from tests.integrations.durable_scenario import SCRIPTS, simulate, world
+from tests.integrations.loop_checks import PROGRAM, replayed
+from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.test_deploys import is_held
+
+
+async def approvals(client):
+    return [each async for each in client.questions() if each.tools]
+
+
+async def answer_all(cluster, client, *, value):
+    await cluster.sleep(30)
+    for each in (asked := await approvals(client)):
+        await client.answer(each, value)
+    await cluster.sleep(30)
+    return len(asked)
+
+
+def deploy(say):
+    async def body(agent):
+        await say()
+        await agent.receive()
+
+    PROGRAM["body"] = body
+
+
+class DeployedQuestions:
+    """Further tests for `LoopChecks`, whose `say` also takes the agent's name."""
+
+    @pytest.mark.parametrize(
+        ("change", "decision", "approves", "calls"),
+        [
+            ("name", "keep", False, 1),
+            ("name", "repeat", False, 1),
+            ("name", "repeat", True, 1),
+            ("key", "keep", False, 2),
+        ],
+    )
+    def test_a_run_is_held_before_it_asks_about_a_paid_refund(self, monkeypatch, change, decision, approves, calls):
+        monkeypatch.setitem(SCRIPTS, "return", [[("refund", 5)] * calls])
+
+        async def scenario(cluster, client):
+            deploy(partial(self.say, "return"))
+            async with client.worker(replayed):
+                run = await client.agent("ann").start(replayed)
+                await answer_all(cluster, client, value=True)
+                deploy(partial(self.say, "return", **{change: "new"}))
+                await client.agent("ann").send("go on")
+                for _ in range(calls):
+                    detail = (await is_held(run)).detail
+                    assert "tool/refund" in detail
+                    assert not await approvals(client)
+                    await run.resolve(decision, call=detail.split("`")[1].partition("--call ")[2] or None)
+                assert await answer_all(cluster, client, value=approves) == (decision == "repeat")
+                await run.result(timeout_s=60)
+            assert list(world.bank.values()) == [-5] * (calls + approves)
+            assert decision == "repeat" or not (await run.info()).warnings
+
+        simulate(scenario)
+
+    def test_a_kept_call_that_has_no_result_still_needs_its_approval(self, monkeypatch):
+        monkeypatch.setitem(SCRIPTS, "return", [[("refund", 5)]])
+
+        async def scenario(cluster, client):
+            deploy(partial(self.say, "return"))
+            world.question_id = "sure"
+            async with client.worker(replayed):
+                run = await client.agent("ann").start(replayed)
+                await answer_all(cluster, client, value=True)
+                deploy(partial(self.say, "return", name="new"))
+                await client.answer("sure", value=True)
+                await is_held(run)
+                await run.resolve("keep")
+                assert await answer_all(cluster, client, value=False) == 1
+            assert not world.bank
+
+        simulate(scenario)
+
+    @pytest.mark.parametrize("is_shielded", [False, True])
+    def test_a_cancelled_run_withdraws_its_approval_when_it_is_held(self, monkeypatch, is_shielded):
+        monkeypatch.setattr("tallystick.workflows.hold.HOLD_S", 15)
+
+        async def buy(name="bot"):
+            turn = asyncio.create_task(self.say("buy", name=name))
+            try:
+                await (asyncio.shield(turn) if is_shielded else turn)
+            finally:
+                await turn
+
+        async def scenario(_cluster, client):
+            deploy(buy)
+            async with client.worker(replayed):
+                await has_status(run := await client.agent("ann").start(replayed), "waiting")
+                deploy(partial(buy, "new"))
+                await run.cancel()
+                await is_held(run)
+                assert not await approvals(client)
+                deploy(buy)
+                with pytest.raises(tallystick.RunCancelled):
+                    await run.result(timeout_s=60)
+            assert list(world.bank.values()) == [9, 9]
+
+        simulate(scenario)
+
+    @pytest.mark.parametrize(("question_id", "unchecked"), [("", 0), ("sure", 2)], ids=["approval", "in tools"])
+    def test_the_check_says_that_it_has_not_reached_the_questions_in_tools(self, question_id, unchecked):
+        async def scenario(_cluster, client):
+            deploy(partial(self.say, "buy"))
+            world.question_id = question_id
+            async with client.worker(replayed):
+                await has_status(await client.agent("ann").start(replayed), "waiting")
+            (result,) = await client.check_runs(replayed)
+            assert (result.is_safe, len(result.unchecked)) == (True, unchecked)
+
+        simulate(scenario)
