@@ -6,7 +6,7 @@ import pytest
 
 from tests.integrations.durable_scenario import INPUT_TOKENS, shown_output, simulate
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
-from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.harness import has_status, killed_afterwards
 
 
 def cut_off(body, *, replies=None, then=None):
@@ -41,6 +41,24 @@ class UncheckedReplies:
             lambda agent: self.turn(agent, "both", 100), replies=replies, then=lambda agent: self.turn(agent, "hi", 0)
         )
         assert (shown, "booked 4" in saved, "done: both" in saved) == ("", True, False)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("after_s", "ending"), [(2, "cancel"), (2, "deadline"), (9, "cancel"), (9, "deadline")])
+    def test_the_unchecked_text_of_a_killed_worker_is_withdrawn(self, after_s, ending):
+        async def body(agent):
+            turn = self.turn(agent, "hi", 100)
+            await (agent.first(turn=turn, late=agent.sleep(20)) if ending == "deadline" else turn)
+
+        async def scenario(cluster, client):
+            async with killed_afterwards(cluster, replayed):
+                run = await client.agent("ann").start(replayed)
+                await cluster.sleep(after_s)
+            await (run.cancel() if ending == "cancel" else cluster.sleep(30))
+            async with client.worker(replayed):
+                return await shown_output(run)
+
+        PROGRAM["body"] = body
+        assert simulate(scenario) == []
 
     def test_a_retry_brings_the_answer_back(self):
         checks_s = iter([100])

@@ -72,18 +72,18 @@ def note_open_call(scope: Scope, model: str, options: LoopOptions) -> None:
             PartialUsage(model).count(options, asyncio.CancelledError())
     elif has_model_budget(scope):
         scope.run.replay.notes.add(BEGUN, _open_key(scope), {})
-        _write_notes_soon(scope)
+        write_notes_soon(scope)
 
 
 def note_ended_call(scope: Scope) -> None:
     """Withdraw the note of `note_open_call`, unless the call has ended because the run has left this worker."""
     notes = scope.run.replay.notes
     if (note := notes.get(BEGUN, _open_key(scope))) and _live_execution(scope) and notes.withdraw([note]):
-        _write_notes_soon(scope)
+        write_notes_soon(scope)
 
 
-def _write_notes_soon(scope: Scope) -> None:
-    """The delay is that of a step's begin, and saves the commits for a call that ends at once."""
+def write_notes_soon(scope: Scope) -> None:
+    """Store the notes after the delay of a step's begin, which saves the commits for a call that ends at once."""
 
     async def write() -> None:
         await asyncio.sleep(BEGIN_AFTER_S)

@@ -5,7 +5,7 @@ A note is stored before a turn first calls each tool. So the warning needs no co
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from tallystick._model.digests import digest_of
@@ -19,12 +19,18 @@ class UnsavedTurn:
     def __init__(self, notes: Notes, identity: JSON) -> None:
         self._notes, self._id = notes, digest_of(["unsaved turn", identity])
 
-    def add(self, who: str, label: str, call: str = "") -> None:
+    def add(self, who: str, label: str, call: str = "", subgraphs: Sequence[str] = ()) -> None:
         """Record that the turn is about to call a tool, in the step named `call`. The warning begins with `who`."""
         own, tool = self._own(), label.removeprefix("tool/")
-        if all(each.value["tool"] != tool for each in own):
-            value = {"new": "", "turn": self._id, "who": who, "tool": tool, "call": call}
+        if all((each.value["tool"], each.value.get("subgraphs", [])) != (tool, [*subgraphs]) for each in own):
+            value = {"new": "", "turn": self._id, "who": who, "tool": tool, "call": call, "subgraphs": [*subgraphs]}
             self._notes.add(DIVERGED, digest_of([self._id, len(own)]), value)
+
+    def abandon(self, subgraph: str) -> None:
+        """Keep the warning for the calls within a subgraph whose error was caught, even if the turn finishes."""
+        for each in self._own():
+            if subgraph in each.value.get("subgraphs", ()):
+                UnsavedTurn(self._notes, [self._id, subgraph]).add(each.value["who"], each.value["tool"])
 
     def withdraw(self) -> None:
         """Record that the turn has finished, or that its conversation has its tool calls."""

@@ -118,15 +118,19 @@ class StepOutput:
         steps = set(map(self._label, [call.name, *inner]))
         self._output.move([event for event in events if event.step in steps])
 
-    async def _withdraw_skipped(self, scope: Scope) -> None:
-        """Withdraw the text of inner steps that only earlier attempts have called, unless `done()` skips them."""
-        stored = scope.run.replay.stored
+    async def earlier_steps_with_text(self) -> set[str]:
+        """Return the names of the calls with text, if earlier executions have left output. It is read only once."""
         if self._earlier_steps_with_text is None:
             events = await self._store.emitted(self._stored.agent, self._stored.id) if self._stored.outputs else []
             self._earlier_steps_with_text = {self._prefix + each.step for each in events}
-        for name in sorted(await stored.inside(scope.inside, self._steps_with_text | self._earlier_steps_with_text)):
+        return self._earlier_steps_with_text
+
+    async def _withdraw_skipped(self, scope: Scope) -> None:
+        """Withdraw the text of inner steps that only earlier attempts have called, unless `done()` skips them."""
+        stored, earlier = scope.run.replay.stored, await self.earlier_steps_with_text()
+        for name in sorted(await stored.inside(scope.inside, self._steps_with_text | earlier)):
             if (call := stored.by_name[name]).is_unasked(scope) and not call.origin.is_skippable:
-                self._earlier_steps_with_text.discard(name)
+                earlier.discard(name)
                 self._reset(name)
 
     def _take_cancelled(self, outer: str) -> list[str]:

@@ -11,10 +11,11 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
 from tallystick.integrations.langgraph import run_graph
-from tests.integrations.durable_scenario import INPUT_TOKENS, pay
+from tests.integrations.durable_scenario import INPUT_TOKENS, pay, shown_output, simulate
 from tests.integrations.langgraph.test_run_graph import Model, refund
-from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.unchecked_replies import UncheckedReplies, cut_off
+from tests.simulated.workflows.harness import killed_afterwards
 
 pytestmark = pytest.mark.slow
 
@@ -155,6 +156,26 @@ class TestAfterModel(UncheckedReplies):
 
 class TestAfterAgent(TestAfterModel):
     hook = staticmethod(hooks.after_agent)
+
+
+def test_a_killed_stream_is_withdrawn_if_the_next_attempt_has_no_text():
+    class Down(Model):
+        def parts(self, _messages):
+            raise ConnectionError
+
+    async def body(agent):
+        await run_graph(agent, create_agent(Model()), {"messages": ["hi"]})
+        await run_graph(agent, create_agent(next(models)), {"messages": ["bye"]})
+
+    async def scenario(cluster, client):
+        async with killed_afterwards(cluster, replayed):
+            run = await client.agent("ann").start(replayed)
+            await cluster.sleep(5.5)
+        async with client.worker(replayed):
+            return "".join(await shown_output(run))
+
+    PROGRAM["body"], models = body, iter([Model(), Down()])
+    assert simulate(scenario) == "done: hi"
 
 
 class Counting(Model):

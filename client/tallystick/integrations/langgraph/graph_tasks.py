@@ -32,7 +32,7 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.errors import Invalid, Refused, TallystickError
-from tallystick.integrations._cut_calls import PartialUsage, note_ended_call, note_open_call
+from tallystick.integrations._cut_calls import PartialUsage, note_ended_call, note_open_call, write_notes_soon
 from tallystick.integrations._late_results import keep_worker, warn_of_late_end
 from tallystick.integrations._loops import LoopOptions, ends_turn, is_cancelled, outline, refusal_in
 from tallystick.integrations._missed_answers import MissedAnswers, lost_answer_error
@@ -104,6 +104,7 @@ class Part:
         runner: the asyncio task that executes it, unless it is on a thread or has failed.
         asked_for: the ids of the tool calls that its own model calls have returned.
         refused_calls: the warnings that are due if it succeeds although Tallystick has refused its calls.
+        failed_subgraphs: the `ns` of each graph that this task has invoked and that has ended with an error.
         used: what a model has reported so far, until its complete reply is counted.
         is_admitted: it has got its permit, or needs none.
         results: what its calls of models and tools have returned.
@@ -133,6 +134,7 @@ class Part:
     parent: Part | None = None
     refusal: Refused | None = None
     refused_calls: list[str] = field(default_factory=list)
+    failed_subgraphs: set[str] = field(default_factory=set)
     results: dict[Part, object] = field(default_factory=dict)
     runner: asyncio.Task[Any] | None = None
     asked_for: set[str] = field(default_factory=set)
@@ -145,6 +147,11 @@ class Part:
         while part:
             calls, part = calls + len(part.inner), part.parent
         return calls == 1 and self.scope.may_suspend
+
+    def subgraphs(self) -> list[str]:
+        """Return the `ns` of each subgraph around it."""
+        own = [] if self.request or self.is_function or "|" not in self.ns else [self.ns.rpartition("|")[0]]
+        return own + (self.parent.subgraphs() if self.parent else [])
 
     def refuse_subgraph(
         self, change: str = "no longer has a node or join at which it has stopped", advice: str = DEPLOY_EARLIER
@@ -181,10 +188,15 @@ class GraphTasks(BaseCallbackHandler):
         timed_out: set[tuple[str, int]],
         on_finished: Callable[[str, str], Coroutine[Any, Any, None]],
         *,
+        on_tool: Callable[[str], None] | None,
         is_subagent: bool,
     ) -> None:
         self._on_finished = on_finished
         """Gets the ids of the task and the call, if a tool finishes on its thread after the run's cancel or end."""
+        self._on_tool = on_tool
+        """Gets the label of each tool that starts, unless it belongs to a subgraph."""
+        self._subgraphs: dict[object, str] = {}
+        """By LangChain's id for its run, the `ns` of each subgraph that has started a task."""
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
         self.interrupted_steps: Final[set[str]] = set()
         self.finished_with_tools: Final[set[str]] = set()
@@ -380,6 +392,8 @@ class GraphTasks(BaseCallbackHandler):
             part, path = self._task(outer, metadata), metadata["langgraph_path"]
             if is_function := path[-1] is True:
                 self._check_function(run_id, self._parts[parent.ns], part.label, path[2])
+            elif parent is not self._root:
+                self._subgraphs[event.get("parent_run_id")] = part.ns.rpartition("|")[0]
             self._begin(run_id, parent, part)
             if parent is self._root and metadata["langgraph_step"] != self._last_step:
                 if self._execution.suspension.is_handed_back and outer.may_suspend:
@@ -410,9 +424,21 @@ class GraphTasks(BaseCallbackHandler):
         # A task that has called the model itself gets other ids when it runs again.
         identity = id_ if id_ and id_ not in task.asked_for else event.get("inputs") or input_str
         part = self._begin_call(run_id, event, f"tool/{serialized.get('name')}", identity, self._options.tool)
-        part.is_silent, outermost = True, self._parts.get(task.ns.partition("|")[0], task)
-        if outermost is not task and not task.is_function:
-            self._on_loop(partial(self._unsaved(outermost.task).add, "a subagent", part.label))
+        part.is_silent = True
+        self._on_loop(partial(self._note_tool, task, part.label))
+
+    def _note_tool(self, task: Part, label: str) -> None:
+        """Prepare the warning for a call that no later turn would know of if its graph stopped now."""
+        if (outermost := self._outermost(task)) is not task and not task.is_function:
+            self._unsaved(outermost.task).add("a subagent", label, subgraphs=task.subgraphs())
+        elif self._on_tool:
+            self._on_tool(label)
+        else:
+            return
+        write_notes_soon(self._root.scope)
+
+    def _outermost(self, task: Part) -> Part:
+        return self._parts.get(task.ns.partition("|")[0], task)
 
     def on_llm_start(self, serialized: dict[str, Any] | None, *_: Any, run_id: UUID, **event: Any) -> None:
         self.has_called_model = True
@@ -490,6 +516,9 @@ class GraphTasks(BaseCallbackHandler):
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         if isinstance(error, ParentCommand):
             self._check_end(run_id)
+        elif (ns := self._subgraphs.get(run_id)) and not isinstance(error, GraphBubbleUp | GeneratorExit):
+            caller = self._parts[run_id]
+            self._parts.get(caller.ns, caller).failed_subgraphs.add(ns)
         self._end(run_id, error)
 
     on_retriever_start = on_chain_start
@@ -643,6 +672,8 @@ class GraphTasks(BaseCallbackHandler):
                     keep_worker(self._root.scope)
             if isinstance(error, ParentCommand | None):
                 self.answers.check_end(scope, part.label)
+                for ns in sorted(part.failed_subgraphs):
+                    self._unsaved(self._outermost(part).task).abandon(ns)
                 self._unsaved(scope.inside).withdraw()
             # A thread reports the end of its call, except for a model's stream that nobody reads any longer.
             may_continue = is_cancel and not (is_abandoned and part.label == "model")

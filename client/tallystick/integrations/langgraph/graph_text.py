@@ -20,9 +20,10 @@ from tallystick._model.digests import digest_of
 from tallystick.integrations._loops import Loop
 from tallystick.integrations._reply_text import replace_texts
 from tallystick.integrations.langgraph.graph_checks import GUARDRAILS, MODEL, unchecked_reply
-from tallystick.runs.identity import call_name, call_parts
+from tallystick.runs.identity import call_name, call_parts, function_in
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.scope import Scope, outside_runs
+from tallystick.workflows.execution import execution_of
 
 BEFORE_MODEL: Final = ".before_model"
 
@@ -42,6 +43,17 @@ class GraphText:
     def forget(self, call: str) -> None:
         """Record that a call no longer has text in the output."""
         self._notes.withdraw(filter(None, [self._notes.get(BEGUN, digest_of(["reply", call]))]))
+
+    async def withdraw_unfinished(self) -> None:
+        """Withdraw the replies that earlier executions have left without a note. No graph has stored those."""
+        if (execution := execution_of(self._scope)) is None:
+            return
+        run, output = self._scope.run, execution.control.output
+        with outside_runs():
+            for call in sorted(await output.earlier_steps_with_text()):
+                is_model = function_in(call) == MODEL and call not in run.replay.stored.by_name
+                if is_model and not (call in output.attempts or self._notes.get(BEGUN, digest_of(["reply", call]))):
+                    output.begin_attempt(Scope(run, call), 1)
 
     async def revise(
         self,

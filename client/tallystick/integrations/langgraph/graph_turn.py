@@ -86,6 +86,7 @@ from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.delays import STORED_PAUSE_S
 from tallystick.workflows.execution import Execution, execution_of
 
@@ -138,7 +139,8 @@ async def run_graph(
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
             Its `limit` counts only the calls of LangChain's models. A node that calls a provider's SDK has to do so
             in a step with the same limit.
-        tool_calls: A step's options for tools, which get one attempt by default.
+        tool_calls: A step's options for tools, which get one attempt by default. A subagent's failed model call
+            gets only the attempts in `model_calls`, and doesn't make the tool around it run again.
         price: The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars
             for a call from the model's name and those two counts.
         allowed_types: Your own classes in the state, if the graph has no checkpointer. See `TallystickSaver`.
@@ -178,9 +180,10 @@ async def run_graph(
         graph.get_name(), key, task=task, prompt=prompt, context=context, kind="LangGraph", options=options
     ) as loop:
         loop.check_order([thread_id, sorted(graph.nodes), outline(context)])
-        if loop.is_subagent and chosen is None:
+        if is_single_use := loop.is_subagent and chosen is None:
             thread_id = f"{agent.name}/{digest_of([scope.run.effect_seed, scope.run.name, scope.inside, loop.id])}"
-        return await _Turn(scope, loop, graph, saver, options, config, context).run(thread_id, input)
+        turn = _Turn(scope, loop, graph, saver, options, config, context, is_single_use=is_single_use)
+        return await turn.run(thread_id, input)
 
 
 class _Asked(TypedDict):
@@ -209,7 +212,11 @@ class _Turn:
         options: LoopOptions,
         config: RunnableConfig,
         context: object,
+        *,
+        is_single_use: bool,
     ) -> None:
+        self._is_single_use = is_single_use
+        """No later turn will read its thread."""
         self._scope, self._loop, self._options, self._config, self._context = scope, loop, options, config, context
         self._execution = cast("Execution", scope.run.execution)
         self._home: list[Any] = [scope.inside, loop.id]
@@ -238,6 +245,10 @@ class _Turn:
     @property
     def _shape_key(self) -> str:
         return digest_of(["shape", self._name])
+
+    @property
+    def _unsaved(self) -> UnsavedTurn:
+        return UnsavedTurn(self._scope.run.replay.notes, self._name)
 
     async def run(self, thread_id: str, given: object) -> Any:
         async def begin() -> list[object]:
@@ -294,6 +305,7 @@ class _Turn:
             for each, answer in zip(asked, await asyncio.gather(*calls), strict=True):
                 # The answers after a changed question no longer count.
                 answers.setdefault(each["task"], [])[each["count"] :] = [(each, answer)]
+        self._unsaved.withdraw()
         return await self._output(end["checkpoint"])
 
     async def _continues_turn_of(self, old_name: str) -> bool:
@@ -369,6 +381,9 @@ class _Turn:
             await self._execution.control.resume_attempts(pause)
         if answers:
             await scope.run.replay.log.store_begin(scope.inside)
+        if scope.attempt > 1:
+            await GraphText(self._scope, self._name).withdraw_unfinished()
+        on_tool = partial(self._unsaved.add, f"agent {self._loop.name!r}") if self._is_single_use else None
         unused: dict[str, _Answer] = {}
         due: list[str] = []
         limit, first = {**(self._graph.config or {}), **self._config}.get("recursion_limit"), self._checkpoints
@@ -385,7 +400,13 @@ class _Turn:
             resume: Any = Command(resume={key.partition(":")[0]: unused.pop(key)[1] for key in due}) if due else None
             value = resume if await self._has_begun() else await self._with_tool_results(given)
             tasks = GraphTasks(
-                scope, self._name, self._options, timed_out, self._note_finished, is_subagent=self._loop.is_subagent
+                scope,
+                self._name,
+                self._options,
+                timed_out,
+                self._note_finished,
+                on_tool=on_tool,
+                is_subagent=self._loop.is_subagent,
             )
             needed = {each["task"]: each for each, answer in reversed(unused.values()) if self._is_needed(each, answer)}
             for task, each in needed.items():
@@ -443,6 +464,7 @@ class _Turn:
 
     async def _revise_cut_text(self, given: object) -> None:
         try:
+            await GraphText(self._scope, self._name).withdraw_unfinished()
             state = await self._state()
             if (state.metadata or {}).get(_TURN) == self._name:
                 await self._revise_text(state, given, is_rejected=self._has_checks, is_cut=True)
