@@ -89,7 +89,11 @@ _series: Final[WeakKeyDictionary[Scope, dict[str, _Series]]] = WeakKeyDictionary
 
 
 class StepOptions(TypedDict, total=False):
-    """The options of `tallystick.step` that an adapter takes for model calls and for tool calls."""
+    """The options of `tallystick.step` that an adapter takes for model calls and for tool calls.
+
+    As with nested steps, the innermost call's `attempts` win. A subagent's failed model call gets only those in
+    `model_calls`, and doesn't make the tool around it run again.
+    """
 
     attempts: int
     retry_on: RetryOn
