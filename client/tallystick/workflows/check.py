@@ -230,6 +230,7 @@ class _DryExecution(Execution):
             return
         if self.cancellation.is_wanted:
             await self._dry_cancel.hold(call)
+            self._why_held = self._dry_cancel.problem()  # Unlike a worker, the check continues and may meet an error.
         else:
             self._why_held = f"it would be held, because in its replay {problem}"
 
