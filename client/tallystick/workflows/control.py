@@ -66,6 +66,8 @@ class WorkflowControl:
         self._call_count = 0
         self._entering: list[str] = []
         self._paid: set[str] = set()
+        self._late_cancels: dict[Call, asyncio.CancelledError] = {}
+        """Under a budget, a step that has returned stores its result before its caller gets the run's cancel."""
         self._overtaken: dict[str, WeakSet[object]] = {}
 
     @property
@@ -143,12 +145,21 @@ class WorkflowControl:
             if is_over_budget and call.name in self._paid:
                 self._delays.count_late_spending(call)
             await self._suspension.check_not_held(scope)
-        await self._output.flush(scope)
-        await scope.run.replay.notes.write()
+        try:
+            await self._output.flush(scope)
+            await scope.run.replay.notes.write()
+        except asyncio.CancelledError as cancel:
+            if not (self._stored.budgeted and self._cancellation.is_delivered):
+                raise
+            self._late_cancels[call] = cancel  # The step's own usage can cause it, and its result has been paid for.
+            await self._output.flush(scope)
+            await scope.run.replay.notes.write()
         await self._suspension.check_not_over()
         return result
 
     async def pause(self, call: Call, failed: int, error: str, pause_s: float) -> None:
+        if cancel := self._late_cancels.pop(call, None):
+            raise cancel
         await self._delays.store_pause(call, failed, error, pause_s)
         await self._wait_for_attempt(call, pause_s)
 
@@ -156,6 +167,8 @@ class WorkflowControl:
         if isinstance(error, Unavailable | Undecided) and self._store.calls.is_source_of(error) is False:
             mark_ordinary(error)
         self._suspension.raise_if_lost(error)
+        if (cancel := self._late_cancels.pop(call, None)) and isinstance(error, Exception | None):
+            raise cancel
         if isinstance(error, Exception):
             await self._output.withdraw(call)
         if isinstance(error, Exception | None):

@@ -467,3 +467,27 @@ async def test_the_budget_of_a_deploy_binds_a_team_whose_lead_waits(cluster, cli
         if case == "open":
             await has_status(lead, "cancelled")
     assert happened.count("paid") == paid
+
+
+@tallystick.step(name="costly_purchase", once_per="order")
+async def costly_purchase(order):
+    happened.append("bought")
+    tallystick.usage(dollars=5)
+    return order
+
+
+@tallystick.workflow(strict=True, budget={"dollars": 4})
+async def costly_buyer(agent):
+    try:
+        await note(await costly_purchase("book"))
+    finally:
+        await agent.sleep(20)
+
+
+@simulated()
+async def test_a_step_that_uses_up_the_budget_and_returns_keeps_its_result(cluster, client):
+    async with client.worker(costly_buyer):
+        await has_status(run := await client.agent("ann").start(costly_buyer), "cancelled")
+        assert (happened, (await run.info()).warnings) == (["bought"], ())
+        await (await client.agent("ann").start(costly_buyer)).result(timeout_s=60)
+    assert happened == ["bought", "book"]
