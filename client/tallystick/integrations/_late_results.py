@@ -1,26 +1,52 @@
-"""Keep the outcome of a blocking tool that finishes after its turn.
+"""Keep the results and answers that come too late for a turn.
 
-After the run's cancel, the result is stored, as that of a blocking step is. After a deadline, the code has continued
-without it, and a replay has to do the same. So the run gets a warning instead.
+If a blocking tool finishes after the run's cancel, its result is stored, as that of a blocking step is. After a
+deadline, the code has continued without it, and a replay has to do the same. So the run gets a warning instead.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import Context
-from typing import Any
+from typing import Any, NamedTuple
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util.shield import shield
+from tallystick.errors import NotFound
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.log import returning
+from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of
+
+
+class OpenCall(NamedTuple):
+    """A step whose outcome the code has yet to get."""
+
+    on_outcome: Callable[[Any], None]
+    only_asks: bool
+
+
+async def collect_outcomes(scope: Scope, calls: Mapping[str, OpenCall]) -> None:
+    """Pass on the stored results and answers of the steps with these names, which a cancel has kept from the code."""
+    if not calls or (execution := execution_of(scope)) is None:
+        return
+    replay, suspension = scope.run.replay, execution.suspension
+    noted = [each.value for each in replay.notes.of_kind(BEGUN) if "awaits" in each.value]
+    questions = {each["steps"][-1]: each["awaits"] for each in noted}
+    with suspension.calling(scope), suspension.reaching_store(), scope.order.looking(), outside_runs():
+        for name, call in [*calls.items()]:
+            if replay.has_result(name) and (found := await replay.log.find(name)):
+                call.on_outcome(found.result)
+            elif call.only_asks and (question_id := questions.get(digest_of(name))):
+                with suppress(NotFound, TimeoutError):  # Nobody has answered.
+                    call.on_outcome(await execution.store.questions.wait(scope.run.agent[1], question_id, 0))
 
 
 async def call_blocking(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, fields, is_dataclass, replace
@@ -31,7 +31,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.limit import Limit
 from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, Refused
-from tallystick.integrations._late_results import call_blocking
+from tallystick.integrations._late_results import OpenCall, call_blocking, collect_outcomes
 from tallystick.integrations._loop_changes import (
     APPROVAL,
     ToolCalls,
@@ -68,6 +68,7 @@ from the model's name and those two counts."""
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 HOOK_WARNING: Final = "hooks get the result of the tool {!r} as stored JSON or text, not as its object. Return JSON"
 REFUSED: Final = "This tool call was refused, and has not been made."
+DECLINED: Final = "A person has declined this tool call."
 NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
 NOT_MADE: Final = "The turn ended before this call could begin, so it has not been made."
 UNRELEASED: Final = "This call has finished, but the turn ended before its result was released."
@@ -205,6 +206,9 @@ class Loop:
     """The names of its calls. If a person has let one keep a stored call, others may be stored under old names too."""
     _may_have_run: dict[str, bool] = field(default_factory=dict)
     """By their places, the tool calls that are known to wait for an approval or a permit, or that may have run."""
+    _answers: dict[str, object] = field(default_factory=dict)
+    """The answers to approvals, by their places."""
+    _open_calls: dict[str, OpenCall] = field(default_factory=dict)
 
     @cached_property
     def tool_calls(self) -> ToolCalls:
@@ -227,7 +231,8 @@ class Loop:
         is_tool: bool = False,
         is_effect: bool = False,
         only_asks: bool = False,
-        on_late: Callable[[Any], None] | None = None,
+        is_blocking: bool = False,
+        on_outcome: Callable[[Any], None] | None = None,
     ) -> Any:
         """Return the result of `body`, as a step. Calls with the same label and place are counted.
 
@@ -236,7 +241,8 @@ class Loop:
             is_tool: `body` calls a tool, which may have effects and may suspend the run.
             is_effect: the call stands for later effects, so a replay is checked here as it is before a tool.
             only_asks: `body` asks a question for the framework, and does nothing else.
-            on_late: the tool is a plain function, and this gets its result if it finishes after the run's cancel.
+            is_blocking: the tool is a plain function, which may finish after the run's cancel.
+            on_outcome: gets the result whenever it becomes known, even if a cancel then keeps it from the caller.
         """
         outer, cut = _scope(), asyncio.Event()
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
@@ -269,7 +275,11 @@ class Loop:
             has_limit = bool(self.options and self.options.model.limit)
             watching = watching_calls(outer, label, has_limit=has_limit) if is_tool else nullcontext()
             with execution.waits.cuts.following(_scope()) if execution else nullcontext(), watching:
-                return await (call_blocking(_scope(), label, work, on_late, cut) if on_late else work())
+                if on_outcome is None:
+                    return await work()
+                result = await (call_blocking(_scope(), label, work, on_outcome, cut) if is_blocking else work())
+            on_outcome(result)
+            return result
 
         step = replace(
             _STEP,
@@ -287,13 +297,33 @@ class Loop:
                 self._replies.append(name)
                 self._last_calls.clear()
             self._last_calls[name] = label, None
+            if on_outcome:
+                self._open_calls[name] = OpenCall(on_outcome, only_asks)
             try:
                 result = await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
             except asyncio.CancelledError:
                 cut.set()
                 raise
             self._last_calls[name] = label, result
+            if call := self._open_calls.pop(name, None):
+                call.on_outcome(result)
             return result
+
+    async def collect_outcomes(self) -> None:
+        """After a cancel, pass to `on_outcome` what the store has for the calls that were cut off."""
+        await collect_outcomes(self.scope or _scope(), self._open_calls)
+
+    def note_saved_cut(self, results: Iterable[object]) -> None:
+        """Record that the conversation has got a turn that was cut off, with these results for its tool calls."""
+        self.unsaved.withdraw()
+        if UNRELEASED in results:
+            self.warn_of_loss("a hook or guardrail had passed the result of a finished tool call")
+
+    def warn_of_loss(self, before: str) -> None:
+        """Give the run a warning of something that can't reach the conversation."""
+        scope = self.scope or _scope()
+        warn_once(text := f"agent {self.name!r} was cut off before {before}, so the model lacks it and may ask again")
+        scope.run.replay.notes.add_warning(digest_of(["loss", scope.id, self.id]), text)
 
     async def reject(self, error: Exception, has_failed: Callable[[Any], bool] = lambda _result: False) -> None:
         """Let a retry repeat the tool calls of the last reply that have failed, or that reply if it has led to none."""
@@ -308,6 +338,8 @@ class Loop:
 
     def missing_result(self, place: JSON) -> str:
         """Return the text that the model gets for a tool call that has no result when the loop is cut off."""
+        if self._answers.get(str(place), True) is not True:
+            return DECLINED
         scope = self.scope or _scope()
         has_other_names = any(scope.run.replay.notes.get(KEPT, digest_of(name)) for name in self._names)
         is_waiting = not (self._may_have_run.get(str(place), True) or has_other_names)
@@ -374,7 +406,8 @@ class Loop:
         was_answered = bool(asked and asked.step and asked.step.is_completed)
         stores_begin = bool(self.options and self.options.tool.limit) and not is_hosted
         self._note_start(f"tool/{tool}", place, may_have_run=was_answered and not (is_blocked or stores_begin))
-        return await self.call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True) is True
+        call = partial(self.call, on_outcome=lambda answer: self._answers.update({str(place): answer}))
+        return await call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True) is True
 
     async def _keeps_result(self, label: str, place: JSON) -> bool:
         """Return whether a person has given a tool call the result of another, so that the tool won't run."""

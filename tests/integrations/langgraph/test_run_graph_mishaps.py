@@ -225,6 +225,7 @@ async def test_the_next_turn_waits_for_the_thread_of_a_cancelled_tool(ann):
         await following.result(timeout_s=0.5)
     MAY_BOOK.set()
     assert "has finished" in (await following.result(timeout_s=60))[2]
+    assert ["the model lacks its result" in each for each in (await run.info()).warnings] == [True]
     assert EVENTS == ["begin", "end", "pay"]
 
 

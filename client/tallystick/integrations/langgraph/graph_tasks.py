@@ -492,6 +492,9 @@ class GraphTasks(BaseCallbackHandler):
             run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._end_late(self._parts[run_id], output))
         if part and part.parent and not part.is_in_step:
             part.parent.results[part] = output
+            if isinstance(output, ToolMessage) and "|" not in part.ns and not self._on_tool:
+                # The thread gets this result only when its whole task ends.
+                self._on_loop(partial(self._unsaved(part.task).add, "a node", part.label))
             if (note := self._note("result", part.scope.inside)) and content_digest(output) not in note.value["seen"]:
                 refusal = self._parts.get(part.ns, part).refusal = Invalid(
                     f"{part.label} in {part.parent.label} has another result than before the interrupt, so the answer "
@@ -502,7 +505,7 @@ class GraphTasks(BaseCallbackHandler):
     async def _end_late(self, part: Part, output: object) -> None:
         """Report a tool that has outlasted its turn. While the code continues, another turn may be using the thread."""
         has_cancel = is_cancelled(self._root.scope)
-        if part.label != "model" and not has_cancel:
+        if part.label != "model":
             await warn_of_late_end(part.scope, part.label)
         if isinstance(output, ToolMessage) and output.status == "success" and (has_cancel or self._run.has_ended):
             await self._on_finished(part.ns.rpartition(":")[2], output.tool_call_id)

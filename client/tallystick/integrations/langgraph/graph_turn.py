@@ -33,6 +33,7 @@ from tallystick._model.thread_names import owner_mark
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
+from tallystick.integrations._loop_ends import is_cut_for_good
 from tallystick.integrations._loops import (
     NO_RESULT,
     NOT_MADE,
@@ -237,6 +238,8 @@ class _Turn:
         self._checkpoints = 0
         self._thread_id = self._start = self._owner = ""
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
+        self._declined: set[str] = set()
+        """The ids of the interrupts at which a person has said no, or has changed a tool call."""
         self._origins: dict[str, tuple[str, int]] = {}
         self._shape = self._stored_shape = shape_of(graph)
         graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
@@ -279,6 +282,7 @@ class _Turn:
             if not (suspension.over.done() or REFUSE_WRITE.get() or self._loop.is_subagent):
                 with suspension.calling(self._scope), self._scope.order.looking(), outside_runs():
                     await self._revise_cut_text(given)
+                    await self._warn_of_lost_answers()
             raise
 
     async def _run_to_end(self, given: object) -> Any:
@@ -300,8 +304,8 @@ class _Turn:
                     "once that step is skipped. Call interrupt outside steps, or use agent.ask"
                 )
             in_steps.update(each["task"] for each in asked if each["is_in_step"])
-            ask = partial(self._call, "graph.interrupt", only_asks=True)
-            calls = [ask([number, at], partial(self._ask, each)) for at, each in enumerate(asked)]
+            ask = partial(self._call, "graph.interrupt")
+            calls = [ask([number, at], partial(self._ask, each), each) for at, each in enumerate(asked)]
             for each, answer in zip(asked, await asyncio.gather(*calls), strict=True):
                 # The answers after a changed question no longer count.
                 answers.setdefault(each["task"], [])[each["count"] :] = [(each, answer)]
@@ -335,7 +339,7 @@ class _Turn:
         raise Invalid(f"this turn began with a graph named {old_name!r}. Bring that name back and retry the run")
 
     async def _call(
-        self, label: str, place: JSON, body: Callable[[], Awaitable[Any]], *, only_asks: bool = False
+        self, label: str, place: JSON, body: Callable[[], Awaitable[Any]], asked: _Asked | None = None
     ) -> Any:
         """Make a later step of the turn. A decision to keep its first step holds for this one too."""
         scope, notes = self._scope, self._scope.run.replay.notes
@@ -346,7 +350,23 @@ class _Turn:
             notes.withdraw([kept])
         elif own != stored and not (kept and kept.value["stored"] == stored):
             notes.replace(KEPT, key, {"stored": stored, "outer": [each.id for each in scope.chain[1:]]})
-        return await self._loop.call(label, place, body, ONE_ATTEMPT, may_suspend=True, only_asks=only_asks)
+        call = partial(self._loop.call, label, place, body, ONE_ATTEMPT, may_suspend=True)
+        return await (call(only_asks=True, on_outcome=partial(self._note_answer, asked)) if asked else call())
+
+    def _note_answer(self, asked: _Asked, answer: object) -> None:
+        if answer is False or (asked["tools"] and self._is_needed(asked, answer)):
+            self._declined.add(asked["key"].partition(":")[0])
+
+    async def _warn_of_lost_answers(self) -> None:
+        """Only the code of a task knows what a no means for the conversation, and that task won't finish now."""
+        await self._loop.collect_outcomes()
+        if self._declined and is_cut_for_good(self._scope):
+            lost = self._declined
+            with suppress(Exception):  # The caller has to get its cancel, even if a reducer refuses a task's writes.
+                tasks = (await self._state()).tasks
+                lost &= {each.id for task in tasks if not task.result for each in task.interrupts}
+            if lost:
+                self._loop.warn_of_loss("it could act on an answer that wasn't yes")
 
     async def _owner_of(self, thread_id: str, metadata: Mapping[str, object]) -> str:
         """If the thread is named after the agent, mark it and return an id that lasts until the agent is deleted."""

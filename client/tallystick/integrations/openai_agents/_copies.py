@@ -31,6 +31,7 @@ from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._cut_calls import PartialUsage
 from tallystick.integrations._loops import (
+    DECLINED,
     HOOK_WARNING,
     NO_RESULT,
     REFUSED,
@@ -51,7 +52,6 @@ from tallystick.workflows.values import Suspended
 T = TypeVar("T")
 
 _ORIGINAL: Final = "tallystick_original"
-_DECLINED: Final = "A person has declined this tool call."
 _LOCAL_TOOLS: Final = (agents.ComputerTool, agents.CustomTool, agents.ApplyPatchTool)
 _CONTENT: Final = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
 _REPLY_FIELDS: Final = ("request_id", "raw_usage", "end_turn", "checkpoint_reason")
@@ -309,9 +309,8 @@ class DurableCopies:
         def fill_in(stored: dict[str, Any]) -> None:
             set_output(UNRELEASED if tool.tool_output_guardrails else stored.get("output", stored.get("final")))
 
-        label, on_late = f"tool/{tool.name}", fill_in if _is_blocking(tool) else None
-        stored = await self._in_tool(self.loop.call(label, place, attempt, retry, is_tool=True, on_late=on_late))
-        fill_in(stored)
+        call = partial(self.loop.call, is_tool=True, is_blocking=_is_blocking(tool), on_outcome=fill_in)
+        stored = await self._in_tool(call(f"tool/{tool.name}", place, attempt, retry))
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
             context.usage.add(skipped := deserialize_usage(stored["usage"]))
@@ -347,10 +346,9 @@ class DurableCopies:
             not loop.has_begun(f"tool/{tool.name}", place) and await _needs_approval(tool, data.context)
         )
         if asks:
-            set_output = self._keep_call(place, data.context.tool_call)
+            self._keep_call(place, data.context.tool_call)
             if not await self._in_tool(loop.approve(place, tool.name, _parsed(arguments))):
-                set_output(_DECLINED)
-                return ToolGuardrailFunctionOutput.reject_content(_DECLINED)
+                return ToolGuardrailFunctionOutput.reject_content(DECLINED)
         return ToolGuardrailFunctionOutput.allow()
 
     async def _in_tool(self, call: Awaitable[T]) -> T:

@@ -130,9 +130,11 @@ async def _run(
         except asyncio.CancelledError:
             _drop_unchecked(copies, session)
             reply = copies.final_reply if is_cancelled(copies.loop.scope) else []
-            if session is not None and (copies.tool_items() or reply) and saves_cut_turn(copies.loop.scope):
-                await session.store(copies.tool_items(), reply)
-                copies.loop.unsaved.withdraw()
+            if session is not None and saves_cut_turn(copies.loop.scope):
+                await copies.loop.collect_outcomes()
+                if (items := copies.tool_items()) or reply:
+                    await session.store(items, reply)
+                    copies.loop.note_saved_cut(each.get("output") for each in session.lacking(items))
             raise
         except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered):
             await copies.loop.withdraw_text(only_last=False)

@@ -62,13 +62,17 @@ class TurnSession:
         while any(each.get("role") == "assistant" or each.get("type") == "reasoning" for each in self._items[-1:]):
             self._items.pop()
 
+    def lacking(self, tool_items: Sequence[Any]) -> list[Any]:
+        """Return those of the items that the SDK hasn't added."""
+        return _without(tool_items, self._items, is_text_of_calls=True)
+
     async def store(self, tool_items: Sequence[Any] = (), reply: Sequence[Any] = ()) -> None:
         """Add the turn's items to the session once. After a cancel, pass the items that the SDK may still lack.
 
         A turn that is cut off is added as far as it has got. If a later execution gets further, it adds the rest.
         """
         self._has_ended |= not (tool_items or reply) or self._loop.has_begun("session/add", None)
-        items = self._items + _without(tool_items, self._items, is_text_of_calls=True)
+        items = self._items + self.lacking(tool_items)
         if not any(each.get("role") == "assistant" for each in self._items[-1:]):
             items += reply
         if not self._has_ended:

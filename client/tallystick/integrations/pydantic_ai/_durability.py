@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Iterator, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -20,7 +20,6 @@ from pydantic_ai.capabilities import AbstractCapability, UseThreadExecutor
 from pydantic_ai.exceptions import FallbackExceptionGroup, ModelRetry, UnexpectedModelBehavior
 from pydantic_ai.messages import (
     AgentStreamEvent,
-    ModelRequest,
     ModelResponse,
     NativeToolCallPart,
     PartDeltaEvent,
@@ -29,7 +28,6 @@ from pydantic_ai.messages import (
     TextPart,
     TextPartDelta,
     ToolReturn,
-    ToolReturnPart,
 )
 from pydantic_ai.models import Model
 from pydantic_ai.models.fallback import FallbackModel
@@ -43,7 +41,7 @@ from tallystick._util.shield import shield
 from tallystick.errors import TallystickError
 from tallystick.integrations import _loops
 from tallystick.integrations._late_results import ToolThreads, as_job
-from tallystick.integrations._loop_ends import is_cut_for_good
+from tallystick.integrations._loop_ends import is_cut_for_good, saves_cut_turn
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
 from tallystick.integrations._ported_loops import check_own_reply
 from tallystick.integrations._reply_text import ReplyText
@@ -55,7 +53,7 @@ from tallystick.integrations.pydantic_ai._checks import (
 )
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._streams import counted_if_cut, metered
-from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn
+from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn, Outcome
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.current import CURRENT
 from tallystick.runs.pitfalls import warn_once
@@ -84,7 +82,8 @@ class _AgentRun:
     final_reply: ModelResponse | None = None
     text: ReplyText | None = None
     """That of the last reply, while a hook or validator can still change or reject it."""
-    late_results: list[ToolReturnPart] = field(default_factory=list)
+    outcomes: dict[str, Callable[[], Outcome | None]] = field(default_factory=dict)
+    """By their ids, what the last reply's tool calls have returned or raised. Only a cut turn has to decode that."""
     tool_places: dict[str, JSON] = field(default_factory=dict)
     """By their ids, the places of the last reply's tool calls that the agent has reached."""
 
@@ -388,8 +387,8 @@ class _Step:
                     warn_once(_loops.HOOK_WARNING.format(params.name))
             return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
 
-        on_late = partial(_keep_late_result, ctx, codec) if is_tool and _is_blocking(params) else None
-        stored = await loop.call(label, place, attempt, retry, is_tool=is_tool, on_late=on_late)
+        keep, blocks = partial(_keep_outcome, _RUNNING.get(), ctx, codec) if is_tool else None, _is_blocking(params)
+        stored = await loop.call(label, place, attempt, retry, is_tool=is_tool, is_blocking=blocks, on_outcome=keep)
         if isinstance(kind, durable.ModelRequestId):
             check_own_reply(self.name, stored, is_openai=False)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
@@ -401,7 +400,7 @@ class _Step:
             added = RunUsage(requests=1) + reply.usage
             loop.tool_calls.expect(ctx.run_step, range(len(reply.tool_calls)))
             if running := _RUNNING.get():
-                running.has_tool_calls, running.tool_places = bool(reply.tool_calls), {}
+                running.has_tool_calls, running.tool_places, running.outcomes = bool(reply.tool_calls), {}, {}
                 if running.text and running.loop is loop and isinstance(kind, durable.ModelRequestId):
                     running.text.add(reply.text or "")
         _loops.tally(ctx.usage, added)
@@ -437,11 +436,17 @@ async def _on_thread(work: Awaitable[Any]) -> Any:
     return await shield(as_job(scope, work))
 
 
-def _keep_late_result(ctx: RunContext[Any], codec: Any, stored: dict[str, Any]) -> None:
-    if (running := _RUNNING.get()) and stored["kind"].startswith(("tool_return", "tool_content")):
+def _keep_outcome(running: _AgentRun | None, ctx: RunContext[Any], codec: Any, stored: dict[str, Any]) -> None:
+    def decode() -> Outcome | None:
+        if stored["kind"] in ("model_retry", "tool_failed"):
+            return _loops.UNRELEASED if has_tool_hooks(ctx) else stored["message"], "failed"
+        if not stored["kind"].startswith(("tool_return", "tool_content")):
+            return None
         result = _loops.UNRELEASED if has_tool_hooks(ctx) else codec.load(stored).result
-        content = result.return_value if isinstance(result, ToolReturn) else result
-        running.late_results.append(ToolReturnPart(ctx.tool_name or "", content, ctx.tool_call_id or ""))
+        return result.return_value if isinstance(result, ToolReturn) else result, "success"
+
+    if running and ctx.tool_call_id:
+        running.outcomes[ctx.tool_call_id] = decode
 
 
 def _begin_reply(loop: Loop, label: str, place: JSON) -> None:
@@ -490,14 +495,16 @@ async def _complete(turn: OpenTurn, running: _AgentRun) -> None:
     `wrap_run` can't do this, since without a stream the tools get the cancel only after that hook has ended.
     """
     turn.loop, turn.is_unchecked = running.loop, running.is_unchecked
-    turn.missing_results = {id_: running.loop.missing_result(place) for id_, place in running.tool_places.items()}
-    if not ((scope := running.loop.scope) and _loops.is_cancelled(scope)):
+    if not ((scope := running.loop.scope) and saves_cut_turn(scope)):
         return
-    turn.reply = running.final_reply
-    if not scope.inside:
-        await cast("Execution", scope.run.execution).cancellation.wait_for_threads(is_cleanup=True)
-        if isinstance(last := turn.new_messages()[-1], ModelRequest):
-            last.parts = [*running.late_results, *last.parts]
+    await running.loop.collect_outcomes()
+    if _loops.is_cancelled(scope):
+        turn.reply = running.final_reply
+        if not scope.inside:
+            await cast("Execution", scope.run.execution).cancellation.wait_for_threads(is_cleanup=True)
+    for id_, place in running.tool_places.items():
+        known, text = running.outcomes.get(id_, lambda: None)(), running.loop.missing_result(place)
+        turn.outcomes[id_] = known or (text, "denied" if text == _loops.DECLINED else "interrupted")
 
 
 def _loop_of(name: str, ctx: RunContext[Any]) -> Loop:

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Any, Final, Literal, TypeAlias
 
 from pydantic_ai import Conversation, capture_run_conversation
 from pydantic_ai.conversation_store import ConversationStore
@@ -18,17 +18,20 @@ from tallystick.integrations._loops import NO_RESULT, Loop, is_cancelled
 from tallystick.integrations.pydantic_ai._cut_turns import save_rest
 from tallystick.runs.current import CURRENT
 
+Outcome: TypeAlias = tuple[Any, Literal["success", "failed", "denied", "interrupted"]]
+"""The `content` and the `outcome` of a tool's result."""
+
 
 @dataclass
 class OpenTurn:
     """What a block of `store.turn` would save after a cancel.
 
     Attributes:
-        complete: sets the attributes below and adds late results, once the agent has stopped.
+        complete: sets the attributes below once the agent has stopped.
         loop: that of the agent, if the cancel has reached it.
         reply: the model's complete answer, which the agent may not have got before that cancel.
         is_unchecked: a hook or validator has yet to pass the last reply.
-        missing_results: by the ids of tool calls, the text that the model gets if they have no result.
+        outcomes: by the ids of tool calls, what the model gets if the agent has no result for them.
     """
 
     new_messages: Callable[[], list[ModelMessage]]
@@ -36,7 +39,7 @@ class OpenTurn:
     loop: Loop | None = None
     reply: ModelResponse | None = None
     is_unchecked: bool = False
-    missing_results: Mapping[str, str] = field(default_factory=dict)
+    outcomes: dict[str, Outcome] = field(default_factory=dict)
 
     def with_reply(self) -> list[ModelMessage]:
         """Return the new messages, with the complete answer in place of the part that the agent has got."""
@@ -75,9 +78,10 @@ async def open_turn(store: ConversationStore, conversation_id: str, scope: str |
             is_needed = has_calls or (has_answer and is_cancelled(caller))
             if is_needed and captured.conversation and caller and saves_cut_turn(caller):
                 turn = replace(captured.conversation, deferred_tool_requests=None)
-                await save_rest(caller, store, turn, _with_all_results(messages, opened.missing_results), scope)
+                messages = _with_all_results(messages, opened.outcomes)
+                await save_rest(caller, store, turn, messages, scope)
                 if opened.loop:
-                    opened.loop.unsaved.withdraw()
+                    opened.loop.note_saved_cut(getattr(part, "content", "") for each in messages for part in each.parts)
             raise
         finally:
             OPEN_TURN.set(around)
@@ -92,11 +96,11 @@ def _without_last_text(messages: list[ModelMessage]) -> list[ModelMessage]:
     return messages
 
 
-def _with_all_results(messages: list[ModelMessage], texts: Mapping[str, str]) -> list[ModelMessage]:
+def _with_all_results(messages: list[ModelMessage], outcomes: Mapping[str, Outcome]) -> list[ModelMessage]:
     """Give each open tool call a result. Pydantic AI's own text suggests that the call had no effect."""
     repaired = repair_messages(messages)
     for message in repaired:
         for part in message.parts:
             if isinstance(part, ToolReturnPart) and part.outcome == "interrupted":
-                part.content = texts.get(part.tool_call_id, NO_RESULT)
+                part.content, part.outcome = outcomes.get(part.tool_call_id, (NO_RESULT, "interrupted"))
     return repaired

@@ -1,0 +1,34 @@
+"""What the next turn of a graph learns about the tool calls of one that has ended early."""
+
+import pytest
+from langchain_core.tools import StructuredTool, ToolException
+
+from tallystick.integrations.langgraph import run_graph
+from tests.integrations.durable_scenario import SCRIPTS, simulate
+from tests.integrations.early_ends import FINISHES, RAISES, REJECTED, REJECTED_LATE, RUNS, UNANSWERED, EarlyEnds
+from tests.integrations.langgraph import test_run_graph as graphs
+
+
+class TestEarlyEnds(EarlyEnds):
+    turn, tool_error = staticmethod(graphs.chat), ToolException
+    conversation = graphs.TestOwnGraph.conversation
+    not_begun = "may or may not"  # A tool may have had an effect before its interrupt.
+    sends = True
+
+    def warning(self, calls):
+        if not self.sends:
+            return "a node stopped after it had asked for pay", calls
+        return "an answer that wasn't yes", {REJECTED, REJECTED_LATE} & {*calls} if UNANSWERED in calls else []
+
+    async def saved_turn(self, agent, text, pay, **options):
+        tool = StructuredTool.from_function(coroutine=pay, handle_tool_error=True)
+        graphs.deploy(graph := graphs.own_agent(tool, graphs.refund, sends=self.sends))
+        await run_graph(agent, graph, {"messages": [("user", text)]}, **options)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("ending", ["cancel", "race"])
+    @pytest.mark.parametrize("last", [RUNS, UNANSWERED])
+    def test_results_that_are_lost_with_their_node_leave_a_warning(self, last, ending, monkeypatch):
+        monkeypatch.setitem(SCRIPTS, "go", [[FINISHES, RAISES, last]])
+        self.sends = False
+        simulate(self._end_early, ending)
