@@ -170,12 +170,12 @@ def _check_nodes(cluster: SimCluster) -> None:
 async def _operate(cluster: SimCluster, members: Sequence[MemberInfo]) -> None:
     """Do what the guide to operations asks for after removals.
 
-    Removed nodes that still run are stopped. A member whose settings name removed nodes alone gets the present members.
+    Removed nodes that still run are stopped. A member whose settings lead to no voter gets the present members.
     """
     names = {member.node_id for member in members}
     cluster.kill(*(name for name, node in cluster.nodes.items() if name not in names and node.is_up))
     nodes = [cluster.nodes[name] for name in cluster.node_ids if name in names]
-    outdated = [node for node in nodes if not names & {each.node_id for each in node.config.members} - {node.name}]
+    outdated = [node for node in nodes if await _has_outdated_settings(cluster, node.name, members)]
     if len(names) == 1 or not (outdated or any(node.machine.has_lost_data for node in nodes)):
         return
     present = tuple(
@@ -185,6 +185,19 @@ async def _operate(cluster: SimCluster, members: Sequence[MemberInfo]) -> None:
     for node in outdated:
         node.config = replace(node.config, members=present)
         await cluster.restart(node.name)
+
+
+async def _has_outdated_settings(cluster: SimCluster, name: str, members: Sequence[MemberInfo]) -> bool:
+    """Return whether a node's settings name only removed nodes, or learners that know of no present voter."""
+    listed = {each.node_id for each in cluster.nodes[name].config.members}
+    others = [member.node_id for member in members if member.node_id in listed - {name}]
+    voters = {member.node_id for member in members if not member.is_learner}
+    if not others:
+        return True
+    if voters & {name, *others}:
+        return False
+    statuses = await cluster.statuses([name, *others])
+    return not any(each.node_id in voters for status in statuses for each in status.members)
 
 
 async def _replace_lost(cluster: SimCluster, client: Client, living: Iterable[str]) -> None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext
+from dataclasses import replace
 
 import pytest
 
 from tallystick import AlreadyExists, NotFound, ops
 from tallystick.testing import SimCluster
+from tallystick_node.config.values import Member
 
 
 @pytest.mark.slow
@@ -162,6 +164,43 @@ def test_a_member_that_missed_the_addition_of_the_leader_finds_it(is_learner: bo
             await client.members.transfer_leadership("y")
             await client.agent("a").append(ops.set("/n", 1))
             await cluster.wait_equal(within_s=30)
+
+    with SimCluster(nodes=3, seed=1) as cluster:
+        cluster.run(scenario)
+
+
+@pytest.mark.slow
+def test_replaced_members_that_never_heard_of_the_only_voter_find_it_through_updated_settings() -> None:
+    """One of them was down all the time, and takes the empty folders of the other two for lost data."""
+
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect() as client:
+            await client.agent("a").append(ops.set("/n", 1))
+            await cluster.wait_equal()
+            cluster.kill("b")
+            await cluster.add_node("y")
+            added = Member("y", client_endpoint=cluster.endpoint("y"), peer_endpoint=cluster.peer_endpoint("y"))
+            await client.members.add("y", client_endpoint=added.client_endpoint, peer_endpoint=added.peer_endpoint)
+            await client.members.promote("y")
+            await client.members.transfer_leadership("y")
+            cluster.cut("a", "c")
+            cluster.cut("c", "a")
+            for name in "bac":
+                await client.members.replace(name)
+            await asyncio.sleep(5)
+            cluster.heal()
+            cluster.nodes["b"].start()
+            await asyncio.sleep(30)
+            assert [status.leader_id for status in await cluster.statuses(["a", "b", "c"])] == ["", "", ""]
+
+            for name in "abc":
+                node = cluster.nodes[name]
+                node.config = replace(node.config, members=(*node.config.members, added))
+                await cluster.restart(name)
+            await cluster.wait_equal(within_s=60)
+            for name in "abc":
+                await client.members.promote(name)
+            assert not any(member.is_learner for member in await client.members.list())
 
     with SimCluster(nodes=3, seed=1) as cluster:
         cluster.run(scenario)
