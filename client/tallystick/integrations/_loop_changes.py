@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import nullcontext
 from functools import cached_property
-from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -13,19 +12,16 @@ from tallystick.errors import Invalid
 from tallystick.integrations._missed_answers import MissedAnswers
 from tallystick.integrations._moved_keys import check_first_key
 from tallystick.integrations._ported_loops import PortCheck
-from tallystick.runs.candidates import CANDIDATES
+from tallystick.runs.candidates import APPROVAL, CANDIDATES, is_of_program
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.equal_calls import Origin
-from tallystick.runs.identity import ASK, CHILD, NOTE, STEP_LABELS, call_digest, call_name
+from tallystick.runs.identity import STEP_LABELS, call_digest, call_name
 from tallystick.runs.notes import KEPT, PASSED
 from tallystick.runs.replay import outer_of
 from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.runs.step_function import StepCall
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.execution import execution_of
-
-APPROVAL: Final = "approval/"
-_OF_ADAPTERS: Final = (APPROVAL, "model/", "tool/", "agent/", "output/", "withdraw/", "session/", "conversation/")
 
 
 class ToolCalls:
@@ -127,7 +123,7 @@ async def check_replaced_steps(scope: Scope, name: str, *, has_key: bool) -> Non
     replay, steps = scope.run.replay, await _unasked_steps(scope)
     own = [each for each in steps if not each.lasting and "".join(each.origin.outer_ids[-1:]) == scope.id]
     step = next((each for each in own if each.is_undefined and each.seq > replay.stored.asked_seq), None)
-    if step and not (has_key or _is_of_program(scope, replay.divergence.first_new)):  # A new step may replace it.
+    if step and not (has_key or is_of_program(scope, replay.divergence.first_new)):  # A new step may replace it.
         raise Invalid(
             f"agent {name!r} is run where this run has stored the step {step.label}, which the code no longer has. If "
             "that step ran the agent, its tools would be repeated. Retry the run with the earlier code, and give "
@@ -144,16 +140,10 @@ async def _unasked_steps(scope: Scope) -> list[StoredCall]:
     """Return the program's stored steps that a scope and those around it have yet to ask for, the oldest first."""
     stored, around = scope.run.replay.stored, {each.id for each in scope.chain}
     labels = [*stored.undefined_labels(), *filter(stored.has_label, [*STEP_LABELS])]
-    labels = [each for each in labels if _is_of_program(scope, each)]
+    labels = [each for each in labels if is_of_program(scope, each)]
     with outside_runs(), scope.order.looking():
         steps = {each for label in labels for each in await stored.unasked(scope, label)}
         steps.update(each for each in stored.unasked_lasting(scope) if scope.run.workflow and not each.may_be_foreign)
         steps -= await stored.inside_asked_steps(steps, scope)
     steps = {each for each in steps if around.issuperset(each.origin.outer_ids) and each.id not in scope.chain[0].asked}
     return sorted((each for each in steps if not each.origin.in_handler), key=lambda each: each.seq)
-
-
-def _is_of_program(scope: Scope, label: str) -> bool:
-    is_of_agent = label.startswith("agent.") and hasattr(scope.run.given_agent, label.removeprefix("agent."))
-    is_of_adapter = label.startswith(_OF_ADAPTERS) or label in ("graph.begin", "graph.run", "graph.interrupt")
-    return not (is_of_agent or is_of_adapter or label in ("", ASK) or label.startswith(("run.", CHILD, NOTE)))

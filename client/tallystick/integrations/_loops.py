@@ -33,7 +33,6 @@ from tallystick._model.limit import Limit
 from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, Refused
 from tallystick.integrations._late_results import OpenCall, call_blocking, collect_outcomes
 from tallystick.integrations._loop_changes import (
-    APPROVAL,
     ToolCalls,
     call_checked,
     check_before_approval,
@@ -44,6 +43,7 @@ from tallystick.integrations._loop_races import take_count
 from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.integrations._ported_loops import PortCheck
 from tallystick.integrations._uncounted_calls import note_durable_loop, setting, watching_calls
+from tallystick.runs.candidates import APPROVAL
 from tallystick.runs.contestants import Contestant, contestants_in, contestants_of
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS, OWN_COUNTS
 from tallystick.runs.dry_runs import is_dry_run

@@ -21,6 +21,7 @@ from tallystick.runs.identity import (
     CHILD,
     IN_LOOP,
     NAMED_STEP,
+    NOTE,
     OTHERS_STEP,
     STEP,
     call_digest,
@@ -44,8 +45,13 @@ CANDIDATES: Final = 100
 ADDRESSED: Final = ("agent.start", "agent.send", "agent.run")
 """The calls whose target may have a name that a model or `uuid4` has chosen."""
 
+APPROVAL: Final = "approval/"
+"""The first part of the label of the question that precedes a tool call."""
+
+_OF_ADAPTERS: Final = (APPROVAL, "model/", "tool/", "agent/", "output/", "withdraw/", "session/", "conversation/")
+_OF_LIBRARY: Final = ("", ASK, "done", "claim.finish", "claim.release", "graph.begin", "graph.run", "graph.interrupt")
 _WRITES: Final = frozenset(
-    f"agent.{each}" for each in ("append", "append_many", "checkpoint", "record", "run", "save", "send", "update")
+    [*ADDRESSED, *(f"agent.{each}" for each in ("append", "append_many", "checkpoint", "record", "save", "update"))]
 )
 
 
@@ -206,6 +212,12 @@ def is_unmarked_effect(stored: StoredCall) -> bool:
     if stored.origin.effect or stored.origin.outer or stored.lasting:
         return False
     return stored.label in EFFECTS or stored.label in _WRITES or stored.label.startswith(CHILD)
+
+
+def is_of_program(scope: Scope, label: str) -> bool:
+    """Return whether a label belongs to one of the program's own steps."""
+    is_of_agent = label.startswith("agent.") and hasattr(scope.run.given_agent, label.removeprefix("agent."))
+    return not (is_of_agent or label in _OF_LIBRARY or label.startswith(("run.", CHILD, NOTE, *_OF_ADAPTERS)))
 
 
 def _is_alike(origin: Origin, call: Call) -> bool:

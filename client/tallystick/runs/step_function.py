@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
-from weakref import WeakValueDictionary
 
 import orjson
 
@@ -43,8 +42,8 @@ _OWNERS: Final = frozenset({"self", "cls"})
 _names: Final[dict[str, frozenset[tuple[str, str]]]] = {}
 """The functions of this process that have a `name`, so that no two share one."""
 
-EFFECTS: Final[WeakValueDictionary[str, StepFunction]] = WeakValueDictionary()
-"""By label, the steps of this process that get a new effect key whenever one of their arguments changes."""
+EFFECTS: Final[dict[str, tuple[str, ...] | None]] = {}
+"""By their stored labels, the option `identified_by` of the steps of this process that are effects in a workflow."""
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
@@ -89,8 +88,8 @@ class StepFunction:
         STEP_LABELS.add(stored_label(self.label))
         if self.once_per:
             ONCE_PER[self.label] = self.once_per
-        if self.takes_key and not self.once_per and self.identified_by is None:
-            EFFECTS[self.label] = self
+        if self.takes_key or self.once_per or (self.takes_state and self.identified_by is None):
+            EFFECTS[stored_label(self.label)] = self.identified_by
 
     @property
     def takes_key(self) -> bool:

@@ -2,6 +2,9 @@
 
 A check is an execution without a lease, in which a call that has no stored outcome never returns. Once the code can get
 no further, it is unwound as for a suspension, so its `finally` blocks make no call either.
+
+Every stored call that the replay hasn't reached, and that is or may be an effect, is reported: as one that may be
+repeated, or else as unchecked.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick._rpc.older_nodes import needs_upgrade, upgrade_needed
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 from tallystick.leases.lease import ClaimedLease
-from tallystick.runs.candidates import is_unmarked_effect
+from tallystick.runs.candidates import is_of_program, is_unmarked_effect
 from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP
 from tallystick.runs.limit_block import AROUND, entry_digest
 from tallystick.runs.log import AgentLog, StoredStep
@@ -26,6 +29,7 @@ from tallystick.runs.notes import BEGUN
 from tallystick.runs.permits import Permit
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
+from tallystick.runs.step_function import EFFECTS
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import watching_threads
 from tallystick.v1 import workflow_pb2
@@ -220,8 +224,12 @@ class _DryExecution(Execution):
             await asyncio.wait([code], timeout=_UNWIND_S)
             code.cancel()
         problem = self._why_held or problem or await self._hidden_error(code) or self._dry_cancel.problem()
-        repeated = tuple(each.short_name for each in await self._unasked_effects())
-        unchecked = tuple(each.short_name for each in [*await self._unreached_effects(), *self._unreached_questions()])
+        effects = await self._unasked_effects()
+        at_risk = dict.fromkeys([*filter(self._may_repeat, effects), *await self._replaced_effects()])
+        others = [each for each in effects if each not in at_risk and not self._is_left_by_retry(each)]
+        others += [*await self._unreached_effects(), *self._unreached_questions()]
+        repeated = tuple(each.short_name for each in at_risk)
+        unchecked = tuple(dict.fromkeys(each.short_name for each in others))
         new_call = await self._new_call(or_wait=bool(repeated))
         return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)
 
@@ -296,16 +304,17 @@ class _DryExecution(Execution):
     async def _unasked_effects(self) -> list[StoredCall]:
         divergence, unasked, stored = self._replay.divergence, await self._unasked(), self._replay.stored
         found = [
-            each for each in filter(self._is_effect, unasked) if await divergence.candidates.may_have_happened(each)
+            each for each in filter(self._may_be_effect, unasked) if await divergence.candidates.may_have_happened(each)
         ]
         inner = await stored.inside_asked_steps(
             [each for each in found if not self._replay.reads_key(each.label)], self._scope
         )
-        found = [each for each in found if each not in inner]
-        for call in self._dry.stopped:
-            if call.effect and not stored.get(call.name):
-                found += await divergence.candidates.of(call)
-        return list(dict.fromkeys(found + divergence.mixed_up))
+        return [each for each in found if each not in inner]
+
+    async def _replaced_effects(self) -> list[StoredCall]:
+        """Return the stored calls that a worker would warn about at the calls that the replay has reached."""
+        divergence, new = self._replay.divergence, [call for call in self._new_calls() if call.effect]
+        return [each for call in new for each in await divergence.candidates.of(call)] + divergence.mixed_up
 
     async def _unreached_effects(self) -> list[StoredCall]:
         """Return the stored effects inside the unfinished calls, whose code a worker would execute again."""
@@ -319,7 +328,7 @@ class _DryExecution(Execution):
             each
             for each in (*stored.by_name.values(), *stored.lasting.values())
             if (each in unplaced or not outer.isdisjoint(each.origin.outer_ids))
-            and (each.origin.effect or each.lasting or self._replay.reads_key(each.label) or is_unmarked_effect(each))
+            and self._is_effect(each)
             and await divergence.candidates.may_have_happened(each)
         ]
         return effects + [each for each in begun if each.label.startswith(CHILD)]
@@ -332,17 +341,40 @@ class _DryExecution(Execution):
         names = sorted({note.value["call"] for note in in_tools + in_steps})
         return [StoredCall(name, digest_of(name)) for name in names if not replay.has_result(name)]
 
+    def _new_calls(self) -> list[Call]:
+        return [each for each in self._dry.stopped if not self._replay.stored.get(each.name)]
+
+    def _has_new_work(self) -> bool:
+        """Return whether the replay has stopped at a new call other than a wait. An open wait looks new too."""
+        return self._has_tried_write or any(each.label not in WAITS for each in self._new_calls())
+
     def _is_effect(self, stored: StoredCall) -> bool:
-        origin, label = stored.origin, stored.label
-        new = [each for each in self._dry.stopped if not self._replay.stored.get(each.name)]
+        is_marked = bool(stored.origin.effect or stored.lasting)
+        return is_marked or self._replay.reads_key(stored.label) or is_unmarked_effect(stored)
+
+    def _may_be_effect(self, stored: StoredCall) -> bool:
+        """0.3.0 didn't store what is an effect. So a step ahead of the replay counts if the code doesn't define it."""
+        is_ahead = stored.seq > self._replay.stored.asked_seq
+        is_unknown = stored.is_undefined and is_of_program(self._scope, stored.label)
+        return self._is_effect(stored) or (is_ahead and is_unknown)
+
+    def _is_left_by_retry(self, stored: StoredCall) -> bool:
+        """Return whether a call has handled an error, which unchanged code doesn't meet again after a retry."""
+        divergence = self._replay.divergence
+        return divergence.was_retried and divergence.candidates.was_in_handler(stored) and not self._has_new_work()
+
+    def _may_repeat(self, stored: StoredCall) -> bool:
+        """Return False for an unasked effect if there is reason to expect that a worker will find it."""
+        origin, label, new = stored.origin, stored.label, self._new_calls()
         is_passed = any(each.label == label for each in new)
-        if stored.lasting:
-            return stored.is_redefined or (
-                (is_passed or (label == NAMED_STEP and bool(origin.outer))) and not origin.in_handler
-            )
+        only_resumes = len(new) < len(self._dry.stopped) and not self._has_new_work()
+        if stored.lasting:  # Unlike `once_per`, the name for `agent.step` is unknown until the code gets there.
+            is_named = label == NAMED_STEP and bool(origin.outer or (origin.effect and not only_resumes))
+            return stored.is_redefined or ((is_passed or is_named) and not origin.in_handler)
         if origin.identified_by and origin.effect != STEP:  # Its loop may have another name, key or outer step.
-            return bool(origin.outer) or any(each.step for each in new)
-        if origin.identified_by:
-            # The step around it, its name, or the values that identify it may have changed.
-            return bool(origin.outer) or stored.is_undefined or is_passed
-        return bool(origin.effect) or self._replay.reads_key(label) or is_unmarked_effect(stored)
+            return bool(origin.outer) or not (only_resumes or self._is_left_by_retry(stored))
+        if origin.identified_by:  # The step around it, its name, that option or its values may have changed.
+            option = EFFECTS.get(label)
+            is_redefined = stored.is_undefined or option is None or digest_of([*option]) != origin.identified_by
+            return bool(origin.outer) or is_redefined or is_passed
+        return self._is_effect(stored) or self._has_new_work()

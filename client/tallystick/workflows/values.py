@@ -128,7 +128,9 @@ class RunCheck:
         problem: says why the run cannot continue with the new code; otherwise "".
         unchecked: the stored effects and open questions inside unfinished steps, tools and nodes, and the unfinished
             plain children. The check enters none of those, so a change to their code may repeat an effect or lose an
-            answer even if `is_safe` is true.
+            answer even if `is_safe` is true. It also lists the effects beyond the end of the replay that a worker is
+            expected to find, such as those whose `identified_by` or `once_per` is unchanged. They are repeated if the
+            values that identify them change.
     """
 
     agent: str
@@ -151,7 +153,7 @@ class RunCheck:
 
     def __str__(self) -> str:
         effects, unchecked = _counted(self.may_repeat), _counted(self.unchecked)
-        unchecked = unchecked and f"{unchecked} could not be checked, since the check enters no unfinished call"
+        unchecked = unchecked and f"{unchecked} could not be checked, since the check stops at new and unfinished calls"
         new_call = self.new_call and f"its first new call is {self.new_call}"
         found = "; ".join(filter(None, (self.problem, new_call, effects and f"{effects} may be repeated", unchecked)))
         return f"run {self.id} of agent {self.agent} ({self.workflow}): {found or 'unchanged'}"

@@ -88,7 +88,7 @@ def _report(connection: Connection, results: Sequence[RunCheck]) -> None:
     if unchecked and not connection.as_json:
         click.echo(
             f"{unchecked} of {len(results)} open runs could be checked only in part. If you have changed the code of "
-            "their unfinished steps or tools, they may be held or repeat an effect."
+            "their unfinished steps or tools, or what identifies those calls, they may be held or repeat an effect."
         )
     if unsafe := sum(not each.is_safe for each in results):
         raise CliError(
