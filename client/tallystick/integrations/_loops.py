@@ -256,8 +256,9 @@ class Loop:
             self.tool_calls.reach(place)
         elif label == f"model/{self.name}":
             self.tool_calls.check_reached()
+        note_unsaved = None
         if is_tool and self.scope and not self.has_begun(label, place):
-            self.unsaved.add(f"agent {self.name!r}", label, self._first_name(label, place))
+            note_unsaved = partial(self.unsaved.add, f"agent {self.name!r}", label, self._first_name(label, place))
         if is_tool:  # Without a limit, the begin of a call may be missing after a crash.
             self._note_start(label, place, may_have_run=not retry.limit)
 
@@ -290,6 +291,7 @@ class Loop:
             is_effect=is_effect,
             loop_input=self.input_digest,
             only_asks=only_asks,
+            on_admitted=note_unsaved,
             may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
         )
         async with end.calling(label, call_digest(label, outer.inside, {"loop": self.id, "place": place})) as name:

@@ -364,6 +364,8 @@ class Replay:
                 await self._check_new_effect(call)
             elif call.given or self.divergence.kept:
                 await self.divergence.check_result_is_own(call)
+            if call.step and call.step.step.on_admitted:
+                call.step.step.on_admitted()
             if self.has_races:
                 await self._proceed_in_races(call)
             if scope.inside:
