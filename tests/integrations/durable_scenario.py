@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import math
 from collections import Counter
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -63,6 +63,7 @@ class World:
 
     prompt: str = "Be brief."
     is_down: bool = True
+    has_block: bool = False
     question_id: str = ""
     deadline: asyncio.Timeout | None = None
     bank: dict[str, int] = field(default_factory=dict)
@@ -269,6 +270,32 @@ class DurableScenario:
                 await run.result()
             (warning,) = (await run.info()).warnings
             assert expected in warning
+            assert list(world.bank.values()) == [9, 9]
+
+        simulate(scenario)
+
+    @pytest.mark.slow
+    @pytest.mark.parametrize("has_waited", [False, True])
+    def test_a_cancelled_turn_is_saved_without_the_permit_of_an_added_block(self, has_waited):
+        turn = self.turn.function
+
+        @tallystick.workflow(strict=True)
+        async def wrapped(agent):
+            async with agent.limit(tallystick.Limit("one-turn", concurrency=1)) if world.has_block else nullcontext():
+                await (turn(agent, "buy") if agent.name == "ann" else agent.receive())
+
+        async def scenario(cluster, client):
+            async with client.worker(wrapped):
+                await has_status(run := await client.agent("ann").start(wrapped), "waiting")
+                world.has_block = True
+                await has_status(await client.agent("holder").start(wrapped), "waiting")
+                if has_waited:
+                    await self._decide(client, run, approves=True)
+                    await cluster.sleep(10)
+                await run.cancel()
+                with pytest.raises(tallystick.RunCancelled):
+                    await run.result(timeout_s=10)
+            assert [each.text for each in await self.conversation(client, "ann")].count("booked 9") == 2
             assert list(world.bank.values()) == [9, 9]
 
         simulate(scenario)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import os
+import sys
 import threading
 import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine
@@ -18,7 +19,7 @@ from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
 
 from tallystick._rpc.forks import check_real_threads, forked_error
-from tallystick._util.caller_thread import CallerThread, result_of, run_with_callbacks
+from tallystick._util.caller_thread import CALLER_ERROR, CallerThread, result_of, run_with_callbacks
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Reason, Unavailable, Undecided
 
@@ -105,6 +106,7 @@ class Portal:
             raise forked_error()
         context = copy_context()  # for the coroutine alone: tasks that this thread runs later must stay apart
         context.run(caller_thread.set, threading.current_thread())
+        context.run(CALLER_ERROR.set, sys.exception())
         with self._lock:
             if not (self._closed or self.loop.is_closed()):
                 return context.run(asyncio.run_coroutine_threadsafe, coroutine, self.loop)

@@ -1917,6 +1917,9 @@ class SyncAgent:
         In a workflow, the block keeps its permit during waits and after a crash. Inside a step or a plain run, the
         permit ends with the lease.
 
+        If a deploy adds the block around a run's stored effects and that run is cancelled, its `except` and `finally`
+        blocks clean up without this permit. Any other new call in the block waits for it.
+
         Example:
             with agent.limit(TENANT, key=tenant):
                 write_report(tenant)

@@ -12,12 +12,17 @@ import functools
 import inspect
 import queue
 from collections.abc import Callable, Coroutine
-from typing import TypeAlias, TypeVar, cast
+from typing import Final, TypeAlias, TypeVar, cast
 
 T = TypeVar("T")
 
 Submit: TypeAlias = "Callable[[Coroutine[object, None, T]], concurrent.futures.Future[T]]"
 """Starts a coroutine on the event loop, from another thread."""
+
+CALLER_ERROR: Final[contextvars.ContextVar[BaseException | None]] = contextvars.ContextVar(
+    "tallystick_caller_error", default=None
+)
+"""In a call of the blocking client, the exception that the calling thread is handling."""
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:

@@ -1194,6 +1194,9 @@ class Agent:
         In a workflow, the block keeps its permit during waits and after a crash. Inside a step or a plain run, the
         permit ends with the lease.
 
+        If a deploy adds the block around a run's stored effects and that run is cancelled, its `except` and `finally`
+        blocks clean up without this permit. Any other new call in the block waits for it.
+
         Example:
             async with agent.limit(TENANT, key=tenant):
                 await write_report(tenant)

@@ -2,6 +2,9 @@
 
 Entering it is a call of the run, so a replay enters its blocks in their first order, and without queueing. If a block
 then makes a new call and no longer has its permit, as after a retry, that call waits for one.
+
+If a deploy has put a block around work that is then cancelled, that work began without the permit, and its cleanup
+needs none either.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import asyncio
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
+from weakref import WeakSet
 
 from tallystick._model.json import JSON
 from tallystick._model.limit import Limit, checked_key, checked_units
@@ -27,6 +31,9 @@ AROUND: Final[ContextVar[tuple[Permit, ...]]] = ContextVar("tallystick_permits",
 
 BLOCK: Final = "/block"
 """Ends the name of a block's permit, which must outlast the step that stores its entry."""
+
+ADDED: Final = "added"
+"""The stored result of an entry that a cancelled replay has made without a permit, to reach the calls in the block."""
 
 
 def entry_digest(permit: Permit, inside: str) -> str:
@@ -102,7 +109,8 @@ class LimitBlock:
             return None if inside else await replay.keep(call, None)  # Each attempt at a step really runs the block.
 
         try:
-            await replay.call(call, take)
+            if await replay.call(call, take) == ADDED:
+                permit.cleanup_tasks = WeakSet()
             if call.has_outcome:
                 await find()
         except BaseException:

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from weakref import WeakSet
 
 from tallystick._model.limit import LIMIT_CONCURRENCY, PERMIT_THREAD_S, RATE_GRANT_MS, Limit, circle_at
 from tallystick._model.log import Consistency
@@ -24,6 +25,7 @@ from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
 from tallystick._shared.keyed_locks import KeyedLocks
+from tallystick._util.caller_thread import CALLER_ERROR
 from tallystick._util.shield import shield
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError, Unavailable, Undecided
 from tallystick.runs.current import note_own_count
@@ -32,7 +34,7 @@ from tallystick.runs.log import AgentLog
 from tallystick.runs.parents_place import ParentsPlace
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import refused_by_older_nodes
-from tallystick.runs.scope import INLINE_CALL, outside_runs
+from tallystick.runs.scope import INLINE_CALL, Scope, outside_runs
 from tallystick.runs.spare_threads import spare_threads
 from tallystick.runs.state_turns import MustGiveWayError, StateTurns
 from tallystick.runs.threads import end_of
@@ -68,6 +70,7 @@ class Permit:
         is_shared: it is for a call of an adapter. Such calls directly inside it use it too, one at a time.
         borrower: the permit that is using its row.
         returned: is set when that permit is given up.
+        cleanup_tasks: for a block that was added around cancelled work, the tasks that its cleanup has started.
     """
 
     owner: Permits
@@ -89,6 +92,7 @@ class Permit:
     is_shared: bool = False
     borrower: Permit | None = None
     returned: asyncio.Event | None = None
+    cleanup_tasks: WeakSet[asyncio.Task[Any]] | None = None
 
     @property
     def queue(self) -> tuple[str, str, str]:
@@ -107,6 +111,15 @@ class Permit:
     def shares(self, outer: Permit) -> bool:
         """Return whether it is for a subagent's call, and `outer` is for a tool around it with the same limit."""
         return self.is_shared and outer.is_shared and outer.owner is self.owner and outer.queue == self.queue
+
+    def is_waived(self, scope: Scope, handling: BaseException | None) -> bool:
+        """Return whether the calling code cleans up work that began before this block was added."""
+        if self.cleanup_tasks is None:
+            return False
+        if scope.inside or asyncio.current_task() in self.cleanup_tasks:  # A step was admitted as a whole.
+            return True
+        handling = handling or CALLER_ERROR.get()
+        return handling is not None and any(not isinstance(each, Exception) for each in scope.failures.chain(handling))
 
     def held_around(self) -> list[Permit]:
         """Return the permits of the same queue that the steps and blocks around it hold."""
@@ -154,7 +167,7 @@ class Permits:
     async def take_for_blocks(self, call: Call) -> None:
         """Before a new call, take the permits of the blocks that the replay has entered without them."""
         for permit in AROUND.get():
-            if permit.owner is self:
+            if permit.owner is self and not permit.is_waived(call.caller.scope, call.caller.handling):
                 await self.take(permit, call)
 
     async def find_kept(self, permit: Permit) -> None:

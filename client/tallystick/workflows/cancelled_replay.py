@@ -19,6 +19,7 @@ from tallystick._model.digests import digest_of
 from tallystick.runs.divergence import BUSY_OTHERS_S, OTHERS_S
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import LIMIT
+from tallystick.runs.limit_block import ADDED
 from tallystick.runs.log import StoredStep
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.replay import Call
@@ -41,7 +42,6 @@ class CancelledReplay:
     def __init__(self, scope: Scope, cancellation: Cancellation, hold: Hold) -> None:
         self._scope, self._replay, self._cancellation, self._hold = scope, scope.run.replay, cancellation, hold
         self._progress = cancellation.progress
-        self._has_added_block = False
         self._errors = NewErrors(scope, self._progress)
 
     @property
@@ -77,8 +77,8 @@ class CancelledReplay:
         ):
             return False
         if call.label == LIMIT and not call.caller.scope.inside:
-            if await self._is_early(call, 0 if self._has_added_block else OTHERS_S):
-                self._has_added_block = True
+            if await self._is_early(call, 0 if self._progress.has_added_block else OTHERS_S):
+                self._progress.has_added_block = True
                 return await self._enter_block(call)
         elif self.may_hold and await self._is_early(call, 2 * OTHERS_S):  # Added blocks come first,
             await divergence.check(call)
@@ -102,7 +102,8 @@ class CancelledReplay:
             self._replay.notes.add_warning(_WARNING_KEY, warning)
 
     async def _enter_block(self, call: Call) -> bool:
-        await self._replay.keep(call, None)
+        await self._replay.keep(call, ADDED)
+        self._progress.keep_waits()
         return True
 
     def _error_at(self, call: Call) -> str:

@@ -219,7 +219,17 @@ class Execution:
     def cancel(self) -> None:
         """Give the code the cancel that is stored: now, or once it has got its kept results."""
         self._guard_replay()
-        self.cancellation.request()
+        if self._waits_at_added_calls():  # Only a replay that knows of the cancel checks those calls.
+            self.hand_back()
+            self.run.loop.call_later(WAITING_S, self.cancellation.request)  # A wait may end before the suspension.
+        else:
+            self.cancellation.request()
+
+    def _waits_at_added_calls(self) -> bool:
+        waits, cancellation = self.suspension.waits, self.cancellation
+        is_idle = 0 < self.suspension.calls == sum(not each.is_inside for each in waits)
+        is_behind = is_idle and not cancellation.is_wanted and cancellation.progress.is_behind()
+        return is_behind and not self._code.may_continue()
 
     def hand_back(self) -> None:
         """Begin no further step, and suspend the run once those in progress have ended."""
@@ -449,6 +459,7 @@ class Execution:
 
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
         self.run.has_ended = True
+        self.cancellation.progress.warn_of_early_loss()
         await self.cancellation.wait_for_threads()  # The agent's next run must not overtake them.
         if notes := self._replay.notes.of_kind(DIVERGED):  # They have the run's warnings.
             for warning in turn_warnings(each.value for each in notes):
@@ -493,6 +504,7 @@ class Execution:
         request.actor = self.store.actor
         if not (self._hold.task or self.cancellation.is_wanted or request.wake_unix_ms == 1):  # It only waits.
             self.cancellation.progress.note_waits()
+            self.cancellation.progress.warn_of_early_loss()
         if not self._hold.may_be_ahead:
             await self._hold.end_earlier()
         await self._replay.notes.write()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
@@ -17,6 +18,7 @@ from weakref import WeakSet
 
 from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick.runs.current import CURRENT
+from tallystick.runs.limit_block import AROUND
 
 _hooked: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
 
@@ -34,6 +36,9 @@ def hook(loop: asyncio.AbstractEventLoop) -> None:
         task = plain_task(_WithoutExit(coro), **options)
         if scope.run.loop is loop:
             scope.run.tasks.add(task)
+            for permit in AROUND.get():
+                if permit.cleanup_tasks is not None and permit.is_waived(scope, sys.exception()):
+                    permit.cleanup_tasks.add(task)
         return task
 
     def run_in_executor(executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:

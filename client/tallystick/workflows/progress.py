@@ -3,16 +3,22 @@
 Most waits store nothing until they end. So a run that has made an effect notes in which calls it is suspended. The note
 has their places, and the last call that had returned before them. A reworded question has another place, since nothing
 distinguishes it from one that was added. A wait that is added directly before an equal one is taken for that one.
+
+A wait that a deploy has put in front of those calls is no progress. So the note stays as it is until the code has come
+back to them, or has got past another wait.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from functools import cached_property
 from typing import Final
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.identity import ASK
+from tallystick.runs.identity import ASK, LIMIT
+from tallystick.runs.limit_block import ADDED
+from tallystick.runs.loose_ends import warn_of_early_loss
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, WINNER
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
@@ -20,6 +26,8 @@ from tallystick.runs.stored_calls import StoredCall
 
 _PLACED_BY_ARGUMENTS: Final = (ASK, "agent.wait_for", "run.result")
 """Unchanged code repeats the arguments of these waits. Those of a sleep or a step may come from the clock."""
+_WAITS: Final = (*_PLACED_BY_ARGUMENTS, "agent.receive", "agent.sleep", "agent.results")
+"""The waits for anything but a permit."""
 
 
 class Progress:
@@ -27,14 +35,19 @@ class Progress:
 
     Attributes:
         open: by their keys, the calls in progress outside steps.
+        has_added_block: the code has entered a block without a permit, on its way to the cancel.
     """
 
     def __init__(self, scope: Scope, retries: int) -> None:
         self.open: Final[dict[str, Call]] = {}
-        self.is_loaded = self._has_effect = False
+        self.is_loaded = self.has_added_block = self._has_effect = False
         self._scope, self._replay, self._retries = scope, scope.run.replay, retries
         self._key = digest_of(["suspended", retries])
         self._last_returned = ""
+        self._has_continued = False
+        self._passed = Counter[str]()
+        """The labels and places of the noted waits that have ended in this execution."""
+        self._lost_at: Call | None = None
         self._calls: list[StoredCall] = []
         self._effects: list[StoredCall] = []
 
@@ -45,13 +58,47 @@ class Progress:
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call."""
-        if self.open.pop(call.key, None) and error is None:
-            self._last_returned = call.name
+        if self.open.pop(call.key, None):
+            self.has_added_block |= call.label == LIMIT and call.result == ADDED
+            if error is None:
+                self._last_returned = call.name
+            if self.waits and not call.outcome_seq:
+                self._new_call_ends(call, error)
         self._has_effect |= bool(call.effect) or call.once_per is not None or self._replay.reads_key(call.label)
+
+    def _new_call_ends(self, call: Call, error: BaseException | None) -> None:
+        if self.has_waited_in(call):
+            self._passed.update({call.label, self._place(call)})
+            self._has_continued = True
+        elif call.has_lost and isinstance(error, asyncio.CancelledError):
+            if not self._replay.stored.get(call.name):
+                self._lost_at = call
+        elif call.label in _WAITS:
+            self._has_continued = True
+
+    def is_behind(self) -> bool:
+        """Return whether the code has neither come back to the run's waits nor got past any wait."""
+        return not self._has_continued and self._misses_wait()
+
+    def warn_of_early_loss(self) -> None:
+        """Once the code has come to rest, warn if a race was lost at a new call and a wait is still missing."""
+        if self._lost_at and self._misses_wait():
+            warn_of_early_loss(self._lost_at)
+
+    def _misses_wait(self) -> bool:
+        """A wait at a block doesn't count, since nothing inside that block had begun."""
+        return bool(self.waits and (self.waits - self._passed - Counter(self._open_places())).keys() - {LIMIT})
+
+    def keep_waits(self) -> None:
+        """While the code is behind, store the earlier note again, since the result of an added call outdates it."""
+        if self.is_behind() and (note := self._replay.notes.get(BEGUN, self._key)):
+            self._replay.notes.replace(BEGUN, self._key, note.value)
 
     def note_waits(self) -> None:
         """Remember the calls in which the run is being suspended."""
-        if self.open and (self._has_effect or self._replay.notes.get(BEGUN, self._key)):
+        if self.is_behind():
+            self.keep_waits()
+        elif self.open and (self._has_effect or self._replay.notes.get(BEGUN, self._key)):
             after = list({digest_of(self._last_returned)} & self._scope.asked)
             self._replay.notes.replace(BEGUN, self._key, {"waits": self._open_places(), "after": after})
 
@@ -73,11 +120,15 @@ class Progress:
     def lacks_call_before_waits(self) -> bool:
         """Return whether the code has yet to ask for the last call that had returned before those."""
         note = self._replay.notes.get(BEGUN, self._key)
-        return note is not None and not self._scope.asked.issuperset(note.value.get("after", ()))
+        missing = set(note.value.get("after", ()) if note else ()) - self._scope.asked
+        if self.has_added_block:  # It may stand for a block whose limit had another name.
+            missing -= {each.id for each in self._replay.stored.with_label(LIMIT)}
+        return bool(missing)
 
     def lacks_wait(self) -> bool:
         """Return whether the code has yet to come to one of those calls."""
-        return bool(self.waits and self.waits - Counter(self._open_places()))
+        entered = [LIMIT] * self._passed[LIMIT]
+        return bool(self.waits and self.waits - Counter(self._open_places() + entered))
 
     async def load(self) -> None:
         """Read the stored calls that the code has not asked for. The methods below find none before that."""

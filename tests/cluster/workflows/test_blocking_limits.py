@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import pytest
 
@@ -196,3 +197,32 @@ async def test_a_thread_that_hangs_loses_its_permit(tmp_path, caplog, monkeypatc
         await client.agent("a").run(outlasting_a_timeout)
         _may_end.set()
     assert "no longer counts for limit 'mutex'" in caplog.text
+
+
+_deployed = threading.Event()
+
+
+@tallystick.step
+def book(*, effect_key): ...
+
+
+@tallystick.workflow(strict=True)
+def booking(agent):
+    with agent.limit(MUTEX) if _deployed.is_set() else nullcontext():
+        book()
+        try:
+            agent.receive()
+        finally:
+            agent.sleep(0)
+            agent.save({"is_released": True})
+
+
+def test_a_thread_cleans_up_without_the_permit_of_an_added_block(tmp_path):
+    _deployed.clear()
+    with tallystick.sync.connect(tmp_path / "store", timeout_s=60) as client, client.worker(booking, guarding):
+        run, holder = client.agent("a").start(booking), client.agent("holder").start(guarding)
+        until_sync(lambda: run.status() == holder.status() == "waiting")
+        _deployed.set()
+        run.cancel()
+        until_sync(lambda: run.status().has_ended)
+        assert (run.status(), client.agent("a").get_state()) == ("cancelled", {"is_released": True})
