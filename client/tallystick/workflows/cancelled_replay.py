@@ -5,6 +5,8 @@ run's last call after them, a strict run is held at that call, and any other get
 does nothing by itself, so any run enters that instead. A strict run is also held if a new error has led to the call,
 which may then be the cleanup itself.
 
+A run without effects gets the warning even if it is strict, since its steps are free to change their arguments.
+
 A cancel can also come during a replay, as when a changed step uses up the budget. While stored effects are unasked, a
 strict run lets that step finish and continues its replay. It is held if the step takes longer than `SLOW_REPLAY_S`.
 """
@@ -56,7 +58,8 @@ class CancelledReplay:
         if progress.unasked_effect() or notes.get(DIVERGED, _WARNING_KEY):  # Those have their own warnings.
             return
         calls = progress.open.values()
-        if any(map(self._is_before_last_call, calls)) if calls else self._cancellation.is_replaying and progress.waits:
+        was_further = self._cancellation.is_replaying and (progress.waits or progress.lacks_newest_call())
+        if any(map(self._is_before_last_call, calls)) if calls else was_further:
             warning = (
                 f"a run of agent {self._scope.run.agent[1]} has got its cancel before its replay had come as far as "
                 "the run had been, so check whether a cleanup was skipped"
@@ -117,19 +120,33 @@ class CancelledReplay:
             return False
         if progress.waits and not progress.has_waited_in(call):
             return progress.lacks_wait()
-        if call.label == LIMIT or call.is_limited:  # Tasks may have got their permits in another order.
-            return False
+        if (call.label == LIMIT or call.is_limited) and (progress.waits or call.digest in self._replay.stored.digests):
+            return False  # Tasks may have got their permits in another order.
+        unasked = progress.unasked_call()
+        if call.label == LIMIT and progress.has_added_block and unasked and unasked.seq > call.after_seq:
+            return True  # The newest call was in the added block of another task.
         is_behind = progress.lacks_call_before_waits() if progress.waits else progress.lacks_newest_call()
         if not is_behind or (call.label in WAITS and progress.has_outrun_calls()):
             return False
         return not self._cancellation.may_continue()
+
+    def _may_intervene(self, call: Call) -> bool:
+        """Return whether an early call leads to more than a warning."""
+        progress = self._progress
+        if progress.waits:
+            return True
+        if call.label == LIMIT:  # Beside a changed step, the missing call need not be in the block.
+            return all(each.label in WAITS for each in progress.open.values())
+        return progress.lacks_call_after_effect() and not call.is_limited
 
     async def _is_early(self, call: Call, patience_s: float) -> bool:
         """Return whether the replay is still behind once the run's other tasks have come to rest."""
         while self._cancellation.may_first_reach(call):
             quiet_s = self._scope.run.loop.time() - self._replay.divergence.asked_s
             effect = self._progress.unasked_effect()
-            if not (effect or (self._is_before_last_call(call) and not self._error_at(call))):
+            if not (
+                effect or (self._may_intervene(call) and self._is_before_last_call(call) and not self._error_at(call))
+            ):
                 break
             if quiet_s >= patience_s and (quiet_s >= BUSY_OTHERS_S or not self._cancellation.may_continue()):
                 return True

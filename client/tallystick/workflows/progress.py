@@ -6,6 +6,8 @@ distinguishes it from one that was added. A wait that is added directly before a
 
 A wait that a deploy has put in front of those calls is no progress. So the note stays as it is until the code has come
 back to them, or has got past another wait.
+
+Without that note, the run's newest stored call says how far it had come. A wait that is added after it goes unnoticed.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from tallystick._model.digests import digest_of
 from tallystick.runs.identity import ASK, LIMIT
 from tallystick.runs.limit_block import ADDED
 from tallystick.runs.loose_ends import warn_of_early_loss
+from tallystick.runs.lost_tasks import CLAIM_LABEL
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, WINNER
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
@@ -28,6 +31,8 @@ _PLACED_BY_ARGUMENTS: Final = (ASK, "agent.wait_for", "run.result")
 """Unchanged code repeats the arguments of these waits. Those of a sleep or a step may come from the clock."""
 _WAITS: Final = (*_PLACED_BY_ARGUMENTS, "agent.receive", "agent.sleep", "agent.results")
 """The waits for anything but a permit."""
+_BEFORE_WAITS: Final = (LIMIT, "agent.start", CLAIM_LABEL)
+"""Changed code may store these on its way to an added wait, so they don't count as the run's newest call."""
 
 
 class Progress:
@@ -64,6 +69,8 @@ class Progress:
                 self._last_returned = call.name
             if self.waits and not call.outcome_seq:
                 self._new_call_ends(call, error)
+            elif not (call.outcome_seq or call.label in _BEFORE_WAITS):
+                self._has_continued = True
         self._has_effect |= bool(call.effect) or call.once_per is not None or self._replay.reads_key(call.label)
 
     def _new_call_ends(self, call: Call, error: BaseException | None) -> None:
@@ -77,8 +84,12 @@ class Progress:
             self._has_continued = True
 
     def is_behind(self) -> bool:
-        """Return whether the code has neither come back to the run's waits nor got past any wait."""
-        return not self._has_continued and self._misses_wait()
+        """Return whether the code has neither come back to where the run was nor continued in another way."""
+        if self._has_continued:
+            return False
+        if self._replay.notes.get(BEGUN, self._key):
+            return self._misses_wait()
+        return not self._retries and self._newest_call is not None and self._newest_call.is_unasked(self._scope)
 
     def warn_of_early_loss(self) -> None:
         """Once the code has come to rest, warn if a race was lost at a new call and a wait is still missing."""
@@ -150,14 +161,20 @@ class Progress:
         return self._last_unasked(self._effects)
 
     def lacks_newest_call(self) -> bool:
-        """Return whether the code is past an effect, but not at the run's newest call. A retry may never get there."""
+        """Return whether the code has yet to ask for the run's newest call. A retry may never get there."""
+        call, newest = self.unasked_call(), self._newest_call
+        return not self._retries and call is not None and (newest is None or _last_seq(call) >= _last_seq(newest))
+
+    def lacks_call_after_effect(self) -> bool:
+        """Return whether the code is past an effect, but has yet to ask for the very last call that is stored."""
         call = self.unasked_call()
-        return self._has_effect and not self._retries and call is not None and _last_seq(call) == self._newest_seq
+        return self._has_effect and call is not None and _last_seq(call) == self._newest_seq
 
     def has_outrun_calls(self) -> bool:
         """Return whether the code has passed over calls like the newest unasked one, as it does with a heartbeat."""
         newest, scope, calls = self.unasked_call(), self._scope, self._replay.stored.by_name.values()
-        reached_seq = max((_last_seq(each) for each in calls if each.id in scope.asked), default=0)
+        reached = (each for each in calls if each.id in scope.asked and (self.waits or each.label not in _BEFORE_WAITS))
+        reached_seq = max(map(_last_seq, reached), default=0)
         return newest is not None and any(
             each.label == newest.label and each.seq < reached_seq and each.is_unasked(scope) for each in calls
         )
@@ -166,6 +183,12 @@ class Progress:
     def _newest_seq(self) -> int:
         stored = self._replay.stored
         return max(map(_last_seq, [*stored.by_name.values(), *stored.lasting.values()]), default=0)
+
+    @cached_property
+    def _newest_call(self) -> StoredCall | None:
+        stored = self._replay.stored
+        calls = [*stored.by_name.values(), *stored.lasting.values()]
+        return max((each for each in calls if each.label not in _BEFORE_WAITS), key=_last_seq, default=None)
 
     def _open_places(self) -> list[str]:
         return [name for each in self.open.values() for name in sorted({each.label, self._place(each)})]
