@@ -1,20 +1,26 @@
-"""Let `check_runs` notice that LangChain's middleware no longer asks for an approval at which a turn is waiting.
+"""Notice that a deploy has removed an approval at which a turn waits, or has added one that its tool calls are past.
 
 The middleware's own node only asks, so a check can run it. Any other node could pay once its interrupt is gone.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Final
 
+from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.serde.types import INTERRUPT
 from langgraph.graph import START, StateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
 
 from tallystick.integrations._missed_answers import lost_answer_error
-from tallystick.integrations.langgraph.graph_shape import Shape
+from tallystick.integrations.langgraph.graph_checks import AFTER_MODEL, checks_text
+from tallystick.integrations.langgraph.graph_shape import Shape, due_nodes, guards_before, shape_of
 from tallystick.integrations.langgraph.interrupts import tools_in
 
 _NODE: Final = "HumanInTheLoopMiddleware.after_model"
@@ -22,13 +28,6 @@ _NODE: Final = "HumanInTheLoopMiddleware.after_model"
 
 async def check_approvals(root: Pregel[Any], shape: Shape, config: RunnableConfig, context: object) -> None:
     """Raise `Invalid` if a graph or subgraph would skip a stored approval. `shape` is that of the earlier graph."""
-
-    async def tools_to_approve(builder: Any, values: object) -> set[str]:
-        node = builder.nodes[_NODE]
-        alone: Any = StateGraph(node.input_schema, builder.context_schema)
-        alone.add_node(_NODE, node.runnable).add_edge(START, _NODE)
-        output = await alone.compile(store=root.store).ainvoke(values, {**config, "callbacks": []}, context=context)
-        return {name for each in output.get("__interrupt__", ()) for name in tools_in(each.value)}
 
     async def check(graph: Any, old: Shape, state: StateSnapshot) -> None:
         for task in state.tasks:
@@ -38,17 +37,91 @@ async def check_approvals(root: Pregel[Any], shape: Shape, config: RunnableConfi
             if isinstance(task.state, dict) and (inner := dict(graph.get_subgraphs()).get(task.name)):
                 await check(inner, old[task.name]["inner"], await root.aget_state(task.state))
             elif task.name == _NODE:
-                if lost := set(tools_in(asked)) - await tools_to_approve(graph.builder, state.values):
+                needed = await _tools_to_approve(root, graph, state, config, context)
+                if lost := set(tools_in(asked)) - needed.keys():
                     raise lost_answer_error(f"tool/{min(lost)}")
             elif _NODE in old.keys() - graph.nodes and _is_asked_per_call(asked):
                 raise lost_answer_error(f"task/{task.name}")
 
-    if _has_middleware(shape):
+    if _has_node(shape, _NODE):
         await check(root, shape, await root.aget_state(config))
 
 
-def _has_middleware(shape: Shape) -> bool:
-    return _NODE in shape or any(_has_middleware(each["inner"]) for each in shape.values())
+class SkippedGuards:
+    """What the open tool calls of a turn would skip, since LangGraph continues after the nodes that guard them.
+
+    Attributes:
+        unapproved: the tools that need an approval now, and for which nobody was asked.
+        nodes: the added nodes of other middleware. Nothing shows whether they would have stopped a call.
+    """
+
+    def __init__(
+        self, root: Pregel[Any], saver: BaseCheckpointSaver[Any], config: RunnableConfig, context: object
+    ) -> None:
+        self._root, self._saver, self._config, self._context = root, saver, config, context
+        self.unapproved: Final[set[str]] = set()
+        self.nodes: Final[set[str]] = set()
+
+    async def find(self, graph: Any, old: Shape, at: RunnableConfig) -> None:
+        """Look at the newest checkpoint of a graph and of its subgraphs. `old` is the shape of the earlier graph."""
+        if not _has_node(new := shape_of(graph), AFTER_MODEL):
+            return
+        state, subgraphs = await self._root.aget_state(at), dict(graph.get_subgraphs())
+        for task in state.tasks:
+            if isinstance(task.state, dict) and task.name in old and task.name in state.next:
+                await self.find(subgraphs.get(task.name), old[task.name]["inner"], task.state)
+        if calls := _calls_of_open_tools(state):
+            passed = guards_before(due_nodes(await self._saver.aget_tuple(at)), new)
+            self.nodes.update(filter(checks_text, passed - old.keys()))
+            if _NODE in passed and (seen := await self._at_approval(state) if _NODE in old else state):
+                asked = await self._asked_at(seen)
+                if calls - asked:
+                    with suppress(Exception):  # A `when` function may work only inside its run.
+                        needed = await _tools_to_approve(self._root, graph, seen, self._config, self._context)
+                        self.unapproved.update((needed & calls) - asked)
+
+    async def _asked_at(self, state: StateSnapshot) -> Counter[str]:
+        """Count the stored requests for each tool. The newest snapshot leaves out those that have been answered."""
+        found = await self._saver.aget_tuple(state.config)
+        raised = [value for _, channel, value in (found and found.pending_writes) or () if channel == INTERRUPT]
+        return Counter(name for of_task in raised for each in of_task for name in tools_in(each.value))
+
+    async def _at_approval(self, state: StateSnapshot) -> StateSnapshot | None:
+        """Return the state in which the middleware saw the last reply, unless it was jumped over or has been pruned."""
+        while not any(task.name == _NODE for task in state.tasks):
+            if not state.parent_config:
+                return None
+            state = await self._root.aget_state(state.parent_config)
+            if not any(task.name.endswith(AFTER_MODEL) for task in state.tasks):
+                return None
+        return state
+
+
+async def _tools_to_approve(
+    root: Pregel[Any], graph: Any, state: StateSnapshot, config: RunnableConfig, context: object
+) -> Counter[str]:
+    node = graph.builder.nodes[_NODE]
+    alone: Any = StateGraph(node.input_schema, graph.builder.context_schema)
+    alone.add_node(_NODE, node.runnable).add_edge(START, _NODE)
+    output = await alone.compile(store=root.store).ainvoke(state.values, {**config, "callbacks": []}, context=context)
+    return Counter(name for each in output.get("__interrupt__", ()) for name in tools_in(each.value))
+
+
+def _calls_of_open_tools(state: StateSnapshot) -> Counter[str]:
+    """Count the last reply's calls of each tool that still owes a result."""
+    messages = state.values.get("messages") if isinstance(state.values, dict) else None
+    answered = set[str]()
+    for message in reversed(messages if isinstance(messages, list) else []):
+        if isinstance(message, ToolMessage):
+            answered.add(message.tool_call_id)
+        elif isinstance(message, AIMessage):
+            owing = {each["name"] for each in message.tool_calls if each["id"] not in answered}
+            return Counter(each["name"] for each in message.tool_calls if each["name"] in owing)
+    return Counter()
+
+
+def _has_node(shape: Shape, ending: str) -> bool:
+    return any(name.endswith(ending) or _has_node(each["inner"], ending) for name, each in shape.items())
 
 
 def _is_asked_per_call(value: object) -> bool:

@@ -10,7 +10,8 @@ from langchain_core.messages import AIMessage, BaseMessage, RemoveMessage
 from langgraph.types import StateSnapshot
 
 MODEL: Final = "model"
-GUARDRAILS: Final = (".after_model", ".after_agent")
+AFTER_MODEL: Final = ".after_model"
+GUARDRAILS: Final = (AFTER_MODEL, ".after_agent")
 """How the names of the nodes end in which LangChain's middleware checks a reply."""
 
 _IGNORING_TEXT: Final = {

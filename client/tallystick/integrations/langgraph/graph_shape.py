@@ -12,6 +12,7 @@ from langgraph.constants import START
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.types import PregelTask, Send
 
+from tallystick.integrations.langgraph.graph_checks import AFTER_MODEL
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 
 Shape: TypeAlias = dict[str, dict[str, Any]]
@@ -50,6 +51,12 @@ def shape_of(graph: object) -> Shape:
 def due_nodes(found: CheckpointTuple | None) -> set[str]:
     """Return the nodes at which a checkpoint continues, and those to which its finished tasks lead."""
     return _led_to(_values(found) if found else [])
+
+
+def guards_before(due: Collection[str], shape: Shape) -> set[str]:
+    """Return the `after_model` nodes that a LangChain agent leaves out if it continues at these nodes."""
+    order = [*(name for name in reversed(shape) if name.endswith(AFTER_MODEL)), "tools"]
+    return set(order[: max((at for at, name in enumerate(order) if name in due), default=0)])
 
 
 def lost_edges(found: CheckpointTuple, tasks: Sequence[PregelTask], old: Shape, new: Shape) -> set[tuple[str, str]]:

@@ -51,7 +51,7 @@ from tallystick.integrations._missed_answers import lost_answer_error
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
-from tallystick.integrations.langgraph.graph_approvals import check_approvals
+from tallystick.integrations.langgraph.graph_approvals import SkippedGuards, check_approvals
 from tallystick.integrations.langgraph.graph_checks import (
     checks_text,
     edits,
@@ -124,6 +124,12 @@ async def run_graph(
     If a turn is cut off, a reply that `after_model` or `after_agent` middleware has yet to pass is withdrawn, and the
     next turn removes it from the thread. A reply that is still being streamed is always withdrawn, since the model's
     node may have been about to check it.
+
+    A deploy may add `after_model` middleware when a turn's tool calls are already past that point. If
+    `HumanInTheLoopMiddleware` would now ask about one of them, the run fails, and a retry makes the call without an
+    approval. To find that out, a continued turn may call the middleware's `when` and `description` functions again.
+    Other added middleware gives the run a warning. Neither is noticed in a subagent that a tool invokes, whereas
+    `wrap_tool_call` and `interrupt_mode="per_call"` cover every unfinished call.
 
     Example:
         @tallystick.workflow
@@ -505,16 +511,14 @@ class _Turn:
         self, asked: list[_Asked], needed: Mapping[str, _Asked], answers: Mapping[str, list[_Answer]]
     ) -> None:
         """Refuse new interrupts that would replace a no. Unchanged code can raise them too, so a retry asks them."""
-        notes, retries, is_refused = self._scope.run.replay.notes, self._execution.retries, False
+        is_refused = False
         for each in asked:
             old, earlier = needed[each["task"]], answers[each["task"]]
             if dropped := Counter(old["tools"]) - Counter(each["tools"]):
                 raise lost_answer_error(f"tool/{min(dropped)}")
             # A new edge changes only the id, with which a key begins.
             if not any(other["key"].endswith(each["key"].partition(":")[2]) for other, _ in earlier):
-                key = digest_of(["replaced", old["key"]])
-                note = notes.get(BEGUN, key) or notes.add(BEGUN, key, {"retries": retries})
-                is_refused |= note.value["retries"] == retries
+                is_refused |= not self._was_retried_after(["replaced", old["key"]])
         if is_refused:
             await self._flush()
             raise Invalid(
@@ -638,7 +642,34 @@ class _Turn:
             found = await self._saver.aget_tuple(found.parent_config)
         self._check_own(found.metadata if found else {})
         await self._check_nodes(self._at(), self._stored_shape, self._shape)
+        if self._tasks is None:  # Otherwise, this graph has written the checkpoint or was checked against it.
+            await self._check_guards(newest)
         return True
+
+    async def _check_guards(self, checkpoint_id: str) -> None:
+        """Refuse tool calls that are past an added approval. Other middleware may only log, so it gets a warning."""
+        config = merge_configs(self._graph.config, self._config, self._at())
+        skipped = SkippedGuards(self._graph, self._saver, config, self._context)
+        with outside_runs():
+            await skipped.find(self._graph, self._stored_shape, self._at())
+        tools = ", ".join(f"tool/{name}" for name in sorted(skipped.unapproved))
+        if tools and not self._was_retried_after(["unapproved", checkpoint_id, tools]):
+            if not REFUSE_WRITE.get():
+                await self._flush()
+            raise Invalid(
+                f"an approval is now needed for {tools}, but this turn is past the node that asks for it. A retry "
+                "continues without that approval. To be asked, check which effects have happened, and send the "
+                "message again in a new run"
+            )
+        for node in sorted(skipped.nodes):
+            warn_once(warning := f"{node} was added after the model had asked for tools, so those calls skip it")
+            self._scope.run.replay.notes.add_warning(digest_of(["skipped", node]), warning)
+
+    def _was_retried_after(self, refusal: JSON) -> bool:
+        """Note a refusal, and return whether the run has been retried since it first occurred."""
+        notes, key, retries = self._scope.run.replay.notes, digest_of(refusal), self._execution.retries
+        note = notes.get(BEGUN, key) or notes.add(BEGUN, key, {"retries": retries})
+        return bool(note.value["retries"] != retries)
 
     async def _check_nodes(self, config: RunnableConfig, old: Shape, new: Shape) -> None:
         """LangGraph would skip a due node that a deploy has removed, and follow new edges to finished nodes."""
