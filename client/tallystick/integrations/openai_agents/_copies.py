@@ -46,6 +46,7 @@ from tallystick.integrations._loops import (
 )
 from tallystick.integrations._ported_loops import check_own_reply
 from tallystick.integrations._reply_text import ReplyText
+from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
 from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.values import Suspended
 
@@ -67,7 +68,7 @@ class DurableCopies:
         self.loop: Final = loop
         self.options: Final = options
         self.has_started = False
-        self.has_guardrails = self.has_hooks = False
+        self.has_guardrails = self.has_hooks = self.omits_reasoning_ids = False
         self.checks_output = False
         """An output guardrail has yet to pass the turn's answer."""
         self.unchecked: ReplyText | None = None
@@ -81,21 +82,32 @@ class DurableCopies:
         self._agents: dict[int, Agent[Any]] = {}
         self._replies = 0
         self._places: dict[str, JSON] = {}
-        self._calls: dict[str, tuple[JSON, dict[str, Any], dict[str, Any]]] = {}
-        self._hosted_items: list[dict[str, Any]] = []
-        self._messages: dict[int, list[dict[str, Any]]] = {}
-        """By the number of a reply, the messages that belong before its first local call."""
+        self._open_replies: dict[int, ModelResponse] = {}
+        """By their numbers, all replies other than `final_reply`."""
+        self._results: dict[tuple[int, str], tuple[JSON, dict[str, Any]]] = {}
+        """By the number of its reply and its id, the place and the result of each call that the SDK has reached."""
         self._hosted_answers: dict[str, bool] = {}
 
     def tool_items(self) -> list[dict[str, Any]]:
-        """Return the tool calls that have begun or have asked for approval, with the model's text and the results."""
-        local, messages = list[dict[str, Any]](), dict(self._messages)
-        for place, call, result in self._calls.values():
-            if result["output"] == NO_RESULT:
-                result["output"] = self.loop.missing_result(place)
-            local += [*messages.pop(cast("list[int]", place)[0], ()), call, result]
-        asked = [each["id"] for each in self._hosted_items if each["type"] == "mcp_approval_request"]
-        return [*self._hosted_items, *map(self._hosted_response, asked), *local]
+        """Return each reply of which a tool call has begun or has asked for approval, and then all its results."""
+        items, reached = list[dict[str, Any]](), {number for number, _ in self._results}
+        for number, reply in self._open_replies.items():
+            if number in reached or any(each.type in ("mcp_call", "mcp_approval_request") for each in reply.output):
+                said = session_items(reply.to_input_items(), omits_reasoning_ids=self.omits_reasoning_ids)
+                items += without_text(said) if self.has_guardrails else said
+                calls = [each for each in reply.output if each.type == "function_call"]
+                calls.sort(key=lambda each: (number, each.call_id) not in self._results)  # Handoffs come last.
+                items += [self._result(number, each) for each in calls]
+                items += [self._hosted_response(each["id"]) for each in said if each["type"] == "mcp_approval_request"]
+        return items
+
+    def _result(self, number: int, call: Any) -> dict[str, Any]:
+        if (number, call.call_id) not in self._results:
+            return dict(agents.ItemHelpers.tool_call_output_item(call, NO_RESULT))
+        place, result = self._results[number, call.call_id]
+        if result["output"] == NO_RESULT:
+            result["output"] = self.loop.missing_result(place)
+        return result
 
     def _hosted_response(self, request_id: str) -> dict[str, Any]:
         response = {"type": "mcp_approval_response", "approval_request_id": request_id}
@@ -218,24 +230,22 @@ class DurableCopies:
         check_own_reply(self.loop.name, stored, is_openai=True)
         self._replies += 1
         self._keep_if_final(stored["output"])
-        if not self.final_reply:
-            messages = [] if self.has_guardrails else _plain_messages(stored["output"])
-            if hosted := _hosted_items(stored["output"]):
-                self._hosted_items += [*messages, *hosted]
-            else:
-                self._messages[self._replies] = messages
         calls = (at for at, item in enumerate(stored["output"]) if item.get("type") == "function_call")
         self.loop.tool_calls.expect(self._replies, calls)
         tally(self.usage, deserialize_usage(stored["usage"]))
         for position, item in enumerate(stored["output"]):
             self._places[item.get("call_id") or item.get("id")] = [self._replies, position]
         output = Response.model_construct(output=stored["output"]).output  # As OpenAI's client, it validates nothing.
-        return ModelResponse(**{**stored, "output": output, "usage": deserialize_usage(stored["usage"])})
+        response = ModelResponse(**{**stored, "output": output, "usage": deserialize_usage(stored["usage"])})
+        if not self.final_reply:
+            self._open_replies[self._replies] = response
+        return response
 
     def _keep_if_final(self, output: list[dict[str, Any]]) -> None:
         kinds = [each.get("type") for each in output]
         is_final = kinds[-1:] == ["message"] and {"function_call", "mcp_approval_request"}.isdisjoint(kinds)
-        self.final_reply = output if is_final and not self.has_guardrails else []
+        kept = output if is_final and not self.has_guardrails else []
+        self.final_reply = session_items(kept, omits_reasoning_ids=self.omits_reasoning_ids)
 
     # Tool calls
 
@@ -322,8 +332,7 @@ class DurableCopies:
     def _keep_call(self, place: JSON, call: Any) -> Callable[[object], None]:
         """Add a call to `tool_items`. Return a function that sets its output in place, even while the turn is saved."""
         result = dict(agents.ItemHelpers.tool_call_output_item(call, NO_RESULT))
-        # With its id, OpenAI would demand the reasoning that came before the call.
-        self._calls[str(place)] = place, call.model_dump(exclude={"id"}, exclude_none=True), result
+        self._results[cast("list[int]", place)[0], call.call_id] = place, result
         return lambda output: result.update(agents.ItemHelpers.tool_call_output_item(call, output))
 
     async def _admit(
@@ -331,8 +340,11 @@ class DurableCopies:
     ) -> ToolGuardrailFunctionOutput:
         """A guardrail can't undo a call that it has admitted before. It still runs, since its own calls are counted."""
         verdict = await guardrail.run(data)
-        has_begun = self.loop.has_begun(f"tool/{tool.name}", self._places[data.context.tool_call_id])
-        return ToolGuardrailFunctionOutput.allow(verdict.output_info) if has_begun else verdict
+        if self.loop.has_begun(f"tool/{tool.name}", place := self._places[data.context.tool_call_id]):
+            return ToolGuardrailFunctionOutput.allow(verdict.output_info)
+        if verdict.behavior["type"] == "reject_content":
+            self._keep_call(place, data.context.tool_call)(verdict.behavior["message"])
+        return verdict
 
     async def _verdict(
         self, at: int, guardrail: agents.ToolOutputGuardrail[Any], data: agents.ToolOutputGuardrailData
@@ -366,23 +378,6 @@ class DurableCopies:
         is_approved = await self.loop.approve(self._places[call.id], call.name, _parsed(call.arguments), is_hosted=True)
         self._hosted_answers[call.id] = is_approved
         return {"approve": is_approved}
-
-
-def _plain_messages(output: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return a reply's messages without their ids, with which OpenAI would demand the reasoning before them."""
-    contents = (each.get("content") or () for each in output if each.get("type") == "message")
-    texts = ("".join(part.get("text") or "" for part in content) for content in contents)
-    return [{"role": "assistant", "content": text} for text in texts if text]
-
-
-def _hosted_items(output: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return a reply's hosted MCP calls and requests for approval, each after the reasoning that OpenAI demands."""
-    items, reasoning = list[dict[str, Any]](), list[dict[str, Any]]()
-    for each in output:
-        if each.get("type") in ("mcp_call", "mcp_approval_request"):
-            items += [*reasoning, each]
-        reasoning = [*reasoning, each] if each.get("type") == "reasoning" else []
-    return items
 
 
 def _is_blocking(tool: FunctionTool) -> bool:

@@ -178,6 +178,7 @@ def _durable(
         copies = DurableCopies(loop, steps, around := _AROUND.get())
         copies.has_guardrails = bool(config.input_guardrails or config.output_guardrails)
         copies.checks_output = bool(config.output_guardrails)
+        copies.omits_reasoning_ids = config.reasoning_item_id_policy == "omit"
         copies.has_hooks, copies.usage = bool(options.get("hooks")), getattr(options.get("context"), "usage", None)
         provider = copies.provider(config.model_provider)
         options["run_config"] = replace(config, model=copies.model(config.model), model_provider=provider)

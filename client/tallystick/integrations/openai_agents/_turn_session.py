@@ -20,6 +20,13 @@ from tallystick.runs.scope import outside_runs
 from tallystick.workflows.current_run import current_run
 
 _ALL: Final = 2**31 - 1
+_OF_CALLS: Final = (
+    "function_call",
+    "function_call_output",
+    "mcp_call",
+    "mcp_approval_request",
+    "mcp_approval_response",
+)
 
 
 class TurnSession:
@@ -64,7 +71,7 @@ class TurnSession:
 
     def lacking(self, tool_items: Sequence[Any]) -> list[Any]:
         """Return those of the items that the SDK hasn't added."""
-        return _without(tool_items, self._items, is_text_of_calls=True)
+        return _without(tool_items, self._items, only_counts_calls=True)
 
     async def store(self, tool_items: Sequence[Any] = (), reply: Sequence[Any] = ()) -> None:
         """Add the turn's items to the session once. After a cancel, pass the items that the SDK may still lack.
@@ -131,10 +138,11 @@ def _with_closed_approvals(items: list[Any]) -> list[Any]:
     ]
 
 
-def _without(items: Iterable[Any], known: Iterable[Any], *, is_text_of_calls: bool = False) -> list[Any]:
+def _without(items: Iterable[Any], known: Iterable[Any], *, only_counts_calls: bool = False) -> list[Any]:
     """Return the items beyond the known ones. Texts aren't compared, since a prompt or a result may have changed.
 
-    Reasoning stays or goes with the item that follows it, as OpenAI demands. With `is_text_of_calls`, messages do too.
+    Reasoning stays or goes with the item that follows it, as OpenAI demands. With `only_counts_calls`, so does
+    everything else that stands beside the tool calls of a reply.
     """
 
     def kind(item: Any) -> object:
@@ -142,7 +150,7 @@ def _without(items: Iterable[Any], known: Iterable[Any], *, is_text_of_calls: bo
 
     left, rest, leading = Counter(map(kind, known)), list[Any](), list[Any]()
     for each in items:
-        if each.get("type") == "reasoning" or (is_text_of_calls and each.get("role") == "assistant"):
+        if each.get("type") == "reasoning" or (only_counts_calls and each.get("type") not in _OF_CALLS):
             leading.append(each)
             continue
         left[kind(each)] -= 1
