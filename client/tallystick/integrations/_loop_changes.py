@@ -54,10 +54,12 @@ class ToolCalls:
         """Raise `Invalid` if the framework has refused a stored call, since the model would then make it again."""
         for place in self._unreached:
             if place not in besides and (label := next((each for each in self._labels if self._has(each, place)), "")):
+                tool = label.partition("/")[2]
+                done = "begun a call of" if self._has(f"tool/{tool}", place) else "asked for approval to call"
                 raise Invalid(
-                    f"agent {self._name!r} has begun a call of the tool {label.partition('/')[2]!r} in this run, but "
-                    "now lacks that tool or refuses the call. Bring back the tool and its parameters, and retry the "
-                    "run. If a function enables the tool, compute what it depends on in a step",
+                    f"agent {self._name!r} has {done} the tool {tool!r} in this run, but now lacks that tool or "
+                    "refuses the call. Bring back the tool and its parameters, and retry the run. If a function "
+                    "enables the tool, compute what it depends on in a step",
                     metadata={"loop": self._name},
                 )
 

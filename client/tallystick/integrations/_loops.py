@@ -38,6 +38,7 @@ from tallystick.integrations._loop_changes import (
     check_before_approval,
     check_replaced_steps,
 )
+from tallystick.integrations._loop_defaults import ApprovedDefaults, Schema
 from tallystick.integrations._loop_ends import LoopEnd, is_cut_for_good
 from tallystick.integrations._loop_races import take_count
 from tallystick.integrations._moved_keys import has_taken_key
@@ -380,8 +381,29 @@ class Loop:
         asked = self._stored(f"approval/{tool}", place)
         return bool(asked and asked.step and not asked.step.is_completed)
 
+    def changed_defaults(self, place: JSON, tool: str, schema: Schema) -> dict[str, JSON]:
+        """Return the arguments to add to a call, so that it gets the values that a person has approved."""
+        return self._defaults(place, tool, schema).changed()
+
+    def _defaults(self, place: JSON, tool: str, schema: Schema) -> ApprovedDefaults:
+        return ApprovedDefaults(_scope().run.replay.notes, self._first_name(f"approval/{tool}", place), schema)
+
+    def replays_result(self, label: str, place: JSON) -> bool:
+        """Return whether the next call at this place will get a stored result."""
+        scope = _scope()
+        digest = call_digest(label, scope.inside, {"loop": self.id, "place": place})
+        name = call_name(scope.run.name, label, digest, scope.counts.lowest_free(digest))
+        return scope.run.replay.has_result(name) and not (self.end and self.end.is_made_again(name))
+
     async def approve(
-        self, place: JSON, tool: str, arguments: JSON, *, is_blocked: bool = False, is_hosted: bool = False
+        self,
+        place: JSON,
+        tool: str,
+        arguments: JSON,
+        schema: Schema,
+        *,
+        is_blocked: bool = False,
+        is_hosted: bool = False,
     ) -> bool:
         """Ask a person whether a tool may be called. The step around the question ties its answer to this place.
 
@@ -391,7 +413,7 @@ class Loop:
         """
 
         async def ask() -> object:
-            return await cast("Any", _scope().run.given_agent).ask({"tool": tool, "arguments": arguments})
+            return await cast("Any", _scope().run.given_agent).ask({"tool": tool, "arguments": shown})
 
         was_asked, name = self.has_begun(f"approval/{tool}", place), self._first_name(f"tool/{tool}", place)
         made = None if was_asked else self._stored(f"tool/{tool}", place)
@@ -408,6 +430,7 @@ class Loop:
         was_answered = bool(asked and asked.step and asked.step.is_completed)
         stores_begin = bool(self.options and self.options.tool.limit) and not is_hosted
         self._note_start(f"tool/{tool}", place, may_have_run=was_answered and not (is_blocked or stores_begin))
+        shown = self._defaults(place, tool, schema).add_to(arguments, was_asked=was_asked)
         call = partial(self.call, on_outcome=lambda answer: self._answers.update({str(place): answer}))
         return await call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True) is True
 

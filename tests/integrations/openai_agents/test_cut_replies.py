@@ -50,7 +50,8 @@ def saved(script, ending, run=run_agent, tools=None, **config):
         ("why pay refund text", "omit"),
         ("why text pay, why text refund", "preserve"),
         ("why transfer_to_clerk refund", "preserve"),
-        ("why search text transfer_to_clerk, why search refund pay", "preserve"),
+        ("why text transfer_to_clerk, why refund pay", "preserve"),
+        ("why pay pay, why refund", "preserve"),
     ],
 )
 def test_only_the_results_differ_from_a_finished_turn(script, ids, run):
@@ -59,6 +60,11 @@ def test_only_the_results_differ_from_a_finished_turn(script, ids, run):
         for ending in ("finish", "cut", "retry")
     )
     assert (cut, retried) == (finished[:-1], finished)
+
+
+def test_the_calls_of_the_providers_own_tools_are_kept():
+    script = "search transfer_to_clerk, search pay, why search refund"
+    assert saved(script, "cut")[:-1] == saved(script, "finish")[:-2]
 
 
 def test_no_id_refers_to_text_that_is_held_back_for_a_guardrail():

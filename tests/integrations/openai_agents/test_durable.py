@@ -16,6 +16,7 @@ import tallystick
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent, run_agent_streamed
 from tallystick.runs.pitfalls import warn_once
 from tests.integrations import durable_scenario as scenario
+from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import check_late_result, check_result_after_deadline
@@ -84,6 +85,12 @@ class TestScenario(scenario.DurableScenario, SavedTurns):
 
     async def conversation(self, client, name):
         return [*map(message, await TallystickSessions(client).session(name).get_items())]
+
+
+class TestDefaults(ApprovedDefaults):
+    async def buy_with(self, refund):
+        tools = [function_tool(scenario.pay), function_tool(refund, needs_approval=True)]
+        return (await run_agent(bot().clone(tools=tools), "buy")).new_items[-2].output
 
 
 class TestLoop(LoopChecks, DeployedQuestions, InterruptedLoops):
@@ -587,7 +594,7 @@ def test_a_check_does_not_warn_of_a_turn_that_only_its_own_replay_has_stopped(ca
         await changed_during_approval(client, tools=bot().tools[:1])
         warn_once.cache_clear()
         caplog.clear()
-        assert "lacks that tool" in (await client.check_runs(replayed))[0].problem
+        assert "has asked for approval to call the tool 'refund'" in (await client.check_runs(replayed))[0].problem
         assert "stopped after" not in caplog.text
 
     scenario.simulate(check)

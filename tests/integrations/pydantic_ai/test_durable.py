@@ -28,6 +28,7 @@ from pydantic_ai.usage import RequestUsage
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations import durable_scenario as scenario
+from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import check_late_result, check_result_after_deadline
@@ -102,6 +103,13 @@ class TestScenario(scenario.DurableScenario, SavedTurns):
     async def conversation(self, client, name):
         found = await TallystickConversationStore(client).load(name)
         return plain(found.messages if found else [])
+
+
+class TestDefaults(ApprovedDefaults):
+    async def buy_with(self, refund):
+        tools = [scenario.pay, Tool(refund, requires_approval=True)]
+        agent = Agent(FunctionModel(respond), name="bot", tools=tools, capabilities=[TallystickDurability()])
+        return str(plain((await agent.run("buy")).all_messages())[-2].text)
 
 
 class TestLoop(LoopChecks, DeployedQuestions, InterruptedLoops):

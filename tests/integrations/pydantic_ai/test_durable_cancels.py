@@ -3,11 +3,14 @@
 from functools import partial
 
 import pytest
+from pydantic_ai import ModelResponse, TextPart, ThinkingPart, ToolCallPart
+from pydantic_ai.models.function import FunctionModel
 
 import tallystick
+from tallystick.integrations.pydantic_ai import TallystickConversationStore
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.late_results import check_late_result
-from tests.integrations.loop_checks import PROGRAM, replayed
+from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status
@@ -58,3 +61,24 @@ def test_an_approved_call_is_not_made_while_another_waits_for_its_approval(monke
     monkeypatch.setitem(SCRIPTS, "go", [[("refund", 5), ("refund", 6)]])
     PROGRAM["body"] = lambda agent: turn(agent, "go")
     simulate(scenario)
+
+
+def test_a_reply_is_saved_whole_with_its_thinking():
+    calls = [ToolCallPart(name, {"amount": 1}, name) for name in ("refund", "pay")]
+    parts = [ThinkingPart("hm", id="why", signature="signed"), TextPart("One moment."), *calls]
+
+    async def reply(_messages, _info):
+        return ModelResponse(parts)
+
+    async def think(store):
+        model = FunctionModel(reply)
+        async with store.turn("ann") as earlier:
+            await test_durable.bot(models={"thinking": model}).run("go", model=model, conversation=earlier)
+
+    async def body(agent):
+        await agent.first(turn=think(store := TallystickConversationStore(agent.client)), late=agent.sleep(20))
+        _, said, *results = (await store.load("ann")).messages
+        assert said.parts == parts
+        return sorted(part.tool_call_id for each in results for part in each.parts)
+
+    assert execute(body) == ["pay", "refund"]

@@ -30,6 +30,7 @@ from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._cut_calls import PartialUsage
+from tallystick.integrations._loop_ends import is_cut_for_good
 from tallystick.integrations._loops import (
     DECLINED,
     HOOK_WARNING,
@@ -86,6 +87,8 @@ class DurableCopies:
         """By their numbers, all replies other than `final_reply`."""
         self._results: dict[tuple[int, str], tuple[JSON, dict[str, Any]]] = {}
         """By the number of its reply and its id, the place and the result of each call that the SDK has reached."""
+        self._rejections: dict[str, str] = {}
+        """By the places of calls, what input guardrails have said instead. A retry may still admit such a call."""
         self._hosted_answers: dict[str, bool] = {}
 
     def tool_items(self) -> list[dict[str, Any]]:
@@ -95,7 +98,7 @@ class DurableCopies:
             if number in reached or any(each.type in ("mcp_call", "mcp_approval_request") for each in reply.output):
                 said = session_items(reply.to_input_items(), omits_reasoning_ids=self.omits_reasoning_ids)
                 items += without_text(said) if self.has_guardrails else said
-                calls = [each for each in reply.output if each.type == "function_call"]
+                calls = [*{each.call_id: each for each in reply.output if each.type == "function_call"}.values()]
                 calls.sort(key=lambda each: (number, each.call_id) not in self._results)  # Handoffs come last.
                 items += [self._result(number, each) for each in calls]
                 items += [self._hosted_response(each["id"]) for each in said if each["type"] == "mcp_approval_request"]
@@ -104,9 +107,10 @@ class DurableCopies:
     def _result(self, number: int, call: Any) -> dict[str, Any]:
         if (number, call.call_id) not in self._results:
             return dict(agents.ItemHelpers.tool_call_output_item(call, NO_RESULT))
-        place, result = self._results[number, call.call_id]
+        (place, result), scope = self._results[number, call.call_id], self.loop.scope
         if result["output"] == NO_RESULT:
-            result["output"] = self.loop.missing_result(place)
+            rejection = self._rejections.get(str(place)) if scope and is_cut_for_good(scope) else None
+            result["output"] = rejection or self.loop.missing_result(place)
         return result
 
     def _hosted_response(self, request_id: str) -> dict[str, Any]:
@@ -314,6 +318,8 @@ class DurableCopies:
         place = self._places[context.tool_call_id]
         if self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
             return REFUSED
+        if defaults := self.loop.changed_defaults(place, tool.name, tool.params_json_schema):
+            arguments = json.dumps(defaults | json.loads(arguments or "{}"))
         set_output = self._keep_call(place, context.tool_call)
 
         def fill_in(stored: dict[str, Any]) -> None:
@@ -343,7 +349,8 @@ class DurableCopies:
         if self.loop.has_begun(f"tool/{tool.name}", place := self._places[data.context.tool_call_id]):
             return ToolGuardrailFunctionOutput.allow(verdict.output_info)
         if verdict.behavior["type"] == "reject_content":
-            self._keep_call(place, data.context.tool_call)(verdict.behavior["message"])
+            self._keep_call(place, data.context.tool_call)
+            self._rejections[str(place)] = verdict.behavior["message"]
         return verdict
 
     async def _verdict(
@@ -359,7 +366,7 @@ class DurableCopies:
         )
         if asks:
             self._keep_call(place, data.context.tool_call)
-            if not await self._in_tool(loop.approve(place, tool.name, _parsed(arguments))):
+            if not await self._in_tool(loop.approve(place, tool.name, _parsed(arguments), tool.params_json_schema)):
                 return ToolGuardrailFunctionOutput.reject_content(DECLINED)
         return ToolGuardrailFunctionOutput.allow()
 
@@ -374,8 +381,8 @@ class DurableCopies:
             raise asyncio.CancelledError from None
 
     async def _approve_hosted(self, request: agents.MCPToolApprovalRequest) -> agents.MCPToolApprovalFunctionResult:
-        call = request.data
-        is_approved = await self.loop.approve(self._places[call.id], call.name, _parsed(call.arguments), is_hosted=True)
+        call, place = request.data, self._places[request.data.id]
+        is_approved = await self.loop.approve(place, call.name, _parsed(call.arguments), {}, is_hosted=True)
         self._hosted_answers[call.id] = is_approved
         return {"approve": is_approved}
 

@@ -7,8 +7,9 @@ from typing import Any
 
 
 def session_items(output: Iterable[Any], *, omits_reasoning_ids: bool) -> list[dict[str, Any]]:
-    """Return a reply's items as the SDK saves them."""
-    items = [dict(each) for each in output]
+    """Return a reply's items as the SDK saves them. A call that the model has sent twice appears once."""
+    by_call = {(each.get("type"), each.get("call_id") or at): each for at, each in enumerate(output)}
+    items = [dict(each) for each in by_call.values()]
     for each in items:
         if each.get("status") is None:
             each.pop("status", None)

@@ -49,6 +49,10 @@ async def run_agent(
     A tool's `needs_approval` becomes a question to a person, and the session gets the turn's items once, at its end.
     Outside a run, this is just `Runner.run`.
 
+    The question also shows the defaults that the tool's JSON schema has for omitted parameters. The call gets those
+    values, even if a deploy has changed them since. This doesn't cover the fields of nested objects, or a default of
+    None, which the SDK removes from a strict schema.
+
     If a turn is cut off, an answer that output guardrails have yet to pass is neither saved nor left in the run's
     output. A final answer that comes from a tool, as with `stop_on_first_tool`, isn't in the output, so `emit` it.
 

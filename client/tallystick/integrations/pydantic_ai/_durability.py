@@ -27,12 +27,14 @@ from pydantic_ai.messages import (
     RetryFeedbackPart,
     TextPart,
     TextPartDelta,
+    ToolCallPart,
     ToolReturn,
 )
 from pydantic_ai.models import Model
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
+from pydantic_ai.tools import ToolApproved
 from pydantic_ai.toolsets import AbstractToolset
 from pydantic_ai.usage import RunUsage
 
@@ -101,6 +103,9 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
 
     An approval becomes a question to a person. Runs of one agent in several tasks each need a key, as in
     `bot.run(text, metadata={"tallystick_key": ticket})`. Outside a run, this capability changes nothing.
+
+    The question also shows the defaults that the tool's JSON schema has for omitted parameters. The call gets those
+    values, even if a deploy has changed them since. This doesn't cover the fields of nested objects.
 
     If a turn is cut off, a reply that hooks or validators have yet to pass is withdrawn from the output and isn't
     saved. Any `Hooks` object counts as such a check. An answer from an output tool isn't in the output, so `emit` it.
@@ -284,8 +289,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         loop.tool_calls.check_reached(besides=[_place(ctx, key) for key in calls])
         # Pydantic AI makes none of these calls until all have their answers.
         is_blocked = any(loop.awaits_approval(_place(ctx, key), call.tool_name) for key, call in calls.items())
-        approve = partial(loop.approve, is_blocked=is_blocked)
-        asked = [approve(_place(ctx, key), call.tool_name, call.args_as_dict()) for key, call in calls.items()]
+        asked = [_approve(loop, ctx, call, is_blocked=is_blocked) for call in calls.values()]
         if running := _RUNNING.get():
             running.tool_places |= {key: _place(ctx, key) for key in calls}
         return DeferredToolResults(approvals=dict(zip(calls, await asyncio.gather(*asked), strict=True)))
@@ -405,6 +409,17 @@ class _Step:
                     running.text.add(reply.text or "")
         _loops.tally(ctx.usage, added)
         return result
+
+
+async def _approve(loop: Loop, ctx: RunContext[Any], call: ToolCallPart, *, is_blocked: bool) -> bool | ToolApproved:
+    place, tool, arguments = _place(ctx, call.tool_call_id), call.tool_name, call.args_as_dict()
+    schema = ctx.tools[tool].parameters_json_schema if tool in ctx.tools else {}
+    if not await loop.approve(place, tool, arguments, schema, is_blocked=is_blocked):
+        return False
+    defaults = loop.changed_defaults(place, tool, schema)
+    if not defaults or loop.replays_result(f"tool/{tool}", place):  # A finished call must not fail a new validation.
+        return True
+    return ToolApproved(override_args=defaults | arguments)
 
 
 @contextmanager

@@ -1,0 +1,48 @@
+"""An approval covers the defaults of the arguments that the model has left out."""
+
+import math
+from itertools import count
+from typing import Annotated
+
+import pytest
+from pydantic import Field
+
+from tests.integrations import durable_scenario as scenario
+from tests.integrations.durable_scenario import world
+from tests.integrations.loop_checks import PROGRAM, execute
+
+
+def with_fee(default, at_most=math.inf):
+    async def refund(amount: int, fee: Annotated[float, Field(le=at_most)] = default) -> str:
+        return await scenario.refund(amount + min(fee, 1000))
+
+    return refund
+
+
+class ApprovedDefaults:
+    async def buy_with(self, refund):
+        """Run the script "buy" with this tool, which needs an approval. Return the last result that the model got."""
+        raise NotImplementedError
+
+    @pytest.mark.parametrize(
+        ("versions", "shown", "paid"),
+        [
+            pytest.param([with_fee(10), with_fee(500)], {"fee": 10}, [-15], id="changed"),
+            pytest.param([scenario.refund, with_fee(1)], {}, [-6], id="added"),
+            pytest.param([with_fee(10), scenario.refund], {"fee": 10}, [-5], id="removed"),
+            pytest.param([with_fee(10), with_fee(1, at_most=1)], {"fee": 10}, [], id="now invalid"),
+            pytest.param([with_fee(10), with_fee(10), with_fee(1, at_most=1)], {"fee": 10}, [-15], id="finished"),
+            pytest.param([with_fee(math.inf)], {}, [-1005], id="not JSON"),
+        ],
+    )
+    def test_an_approved_call_gets_the_default_that_its_question_has_shown(self, versions, shown, paid):
+        tools = iter(versions)
+        told = execute(lambda _: self.buy_with(next(tools, versions[-1])), [True])
+        assert list(world.bank.values()) == [9, 9, *paid]
+        assert PROGRAM["question"]["arguments"] == {"amount": 5, **shown}
+        assert ("booked" in told, set(world.begun.values()), PROGRAM["warnings"]) == (bool(paid), {1}, ())
+
+    def test_a_default_that_differs_in_each_process_needs_only_one_answer(self):
+        fees = count(1)
+        execute(lambda _: self.buy_with(with_fee(next(fees))), [True])
+        assert list(world.bank.values()) == [9, 9, -6]
