@@ -36,6 +36,8 @@ _SURVEYS_AT_ONCE: Final = 16
 """Further blocks in one iteration of the event loop share a survey, so that a large `gather` doesn't stall the loop."""
 _CALLS_OVER_BUDGET: Final = 10
 """So often may a step still report usage after the budget has run out, since the code can ignore its cancel."""
+_STORING_S: Final = 30.0
+"""How long the end of a run waits for results that are being stored."""
 
 EDIT_CONTEXT: Final = "agent.edit_context"
 READ_CONTEXT: Final = "agent.read_context"
@@ -68,6 +70,8 @@ class WorkflowControl:
         self._paid: set[str] = set()
         self._late_cancels: dict[Call, asyncio.CancelledError] = {}
         """Under a budget, a step that has returned stores its result before its caller gets the run's cancel."""
+        self._storing: dict[Call, asyncio.Future[None]] = {}
+        """Under a budget, the steps that have returned and are storing their results."""
         self._overtaken: dict[str, WeakSet[object]] = {}
 
     @property
@@ -145,6 +149,8 @@ class WorkflowControl:
             if is_over_budget and call.name in self._paid:
                 self._delays.count_late_spending(call)
             await self._suspension.check_not_held(scope)
+        if self._stored.budgeted:
+            self._storing[call] = scope.run.loop.create_future()
         try:
             await self._output.flush(scope)
             await scope.run.replay.notes.write()
@@ -157,17 +163,29 @@ class WorkflowControl:
         await self._suspension.check_not_over()
         return result
 
+    async def wait_for_paid_results(self) -> None:
+        """Let the steps that have returned store their results, even if the code has left their tasks behind."""
+        if self._storing:
+            await asyncio.wait(self._storing.values(), timeout=_STORING_S)
+
+    def _end_attempt(self, call: Call) -> asyncio.CancelledError | None:
+        """Return the cancel that has waited for the end of this attempt, if any."""
+        if storing := self._storing.pop(call, None):
+            storing.set_result(None)
+        return self._late_cancels.pop(call, None)
+
     async def pause(self, call: Call, failed: int, error: str, pause_s: float) -> None:
-        if cancel := self._late_cancels.pop(call, None):
+        if cancel := self._end_attempt(call):
             raise cancel
         await self._delays.store_pause(call, failed, error, pause_s)
         await self._wait_for_attempt(call, pause_s)
 
     async def call_was_made(self, call: Call, error: BaseException | None) -> None:
+        cancel = self._end_attempt(call)
         if isinstance(error, Unavailable | Undecided) and self._store.calls.is_source_of(error) is False:
             mark_ordinary(error)
         self._suspension.raise_if_lost(error)
-        if (cancel := self._late_cancels.pop(call, None)) and isinstance(error, Exception | None):
+        if cancel and isinstance(error, Exception | None):
             raise cancel
         if isinstance(error, Exception):
             await self._output.withdraw(call)

@@ -461,6 +461,7 @@ class Execution:
         self.run.has_ended = True
         self.cancellation.progress.warn_of_early_loss()
         await self.cancellation.wait_for_threads()  # The agent's next run must not overtake them.
+        await self.control.wait_for_paid_results()
         if notes := self._replay.notes.of_kind(DIVERGED):  # They have the run's warnings.
             for warning in turn_warnings(each.value for each in notes):
                 warn_once(warning)

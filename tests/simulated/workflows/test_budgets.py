@@ -491,3 +491,21 @@ async def test_a_step_that_uses_up_the_budget_and_returns_keeps_its_result(clust
         assert (happened, (await run.info()).warnings) == (["bought"], ())
         await (await client.agent("ann").start(costly_buyer)).result(timeout_s=60)
     assert happened == ["bought", "book"]
+
+
+@tallystick.workflow(strict=True, budget={"dollars": 4})
+async def hasty_buyer(agent, how):
+    purchase = asyncio.create_task(costly_purchase("book"))
+    await (asyncio.gather(purchase, asyncio.sleep(1)) if how == "gather" else asyncio.wait([purchase]))
+    return purchase.result()
+
+
+@pytest.mark.parametrize("how", ["gather", "wait"])
+@simulated()
+async def test_a_run_does_not_end_before_a_parallel_step_has_stored_its_paid_result(cluster, client, how):
+    async with client.worker(hasty_buyer):
+        for number in range(10):  # The two writes race.
+            agent = client.agent(f"buyer-{number}")
+            await has_status(await agent.start(hasty_buyer, how), "cancelled")
+            assert await (await agent.start(hasty_buyer, how)).result(timeout_s=60) == "book"
+    assert happened == ["bought"] * 10
