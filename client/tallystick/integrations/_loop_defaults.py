@@ -31,24 +31,31 @@ class ApprovedDefaults:
         """Return the arguments with the defaults that the tool had when the question was first asked."""
         if not isinstance(arguments, dict):
             return arguments
-        omitted = {name: value for name, value in self._present().items() if name not in arguments}
+        omitted = {name: value for name, value in defaults_of(self._parameters).items() if name not in arguments}
         if omitted and not (was_asked or self._shown()):
             self._notes.add(BEGUN, self._key, {"defaults": omitted})
         return {**arguments, **self._shown()}
 
     def changed(self) -> dict[str, JSON]:
         """Return those that the tool still takes, but would no longer choose itself."""
-        present, shown = self._present().items(), self._shown().items()
-        return {name: value for name, value in shown if name in self._parameters and (name, value) not in present}
+        return changed_defaults(self._shown(), self._parameters)
 
     def _shown(self) -> dict[str, JSON]:
         note = self._notes.get(BEGUN, self._key)
         return dict(note.value["defaults"]) if note else {}
 
-    def _present(self) -> dict[str, JSON]:
-        defaults: dict[str, JSON] = {}
-        for name, parameter in self._parameters.items():
-            if isinstance(parameter, Mapping) and "default" in parameter:
-                with suppress(Invalid):  # JSON has no infinity, for example.
-                    defaults[name] = to_json(parameter["default"])
-        return defaults
+
+def defaults_of(parameters: Mapping[str, object]) -> dict[str, JSON]:
+    """Return the defaults in the properties of a tool's JSON schema."""
+    defaults: dict[str, JSON] = {}
+    for name, parameter in parameters.items():
+        if isinstance(parameter, Mapping) and "default" in parameter:
+            with suppress(Invalid):  # JSON has no infinity, for example.
+                defaults[name] = to_json(parameter["default"])
+    return defaults
+
+
+def changed_defaults(earlier: Mapping[str, JSON], parameters: Mapping[str, object]) -> dict[str, JSON]:
+    """Return the earlier defaults of the parameters that now have another default, or none."""
+    present = defaults_of(parameters).items()
+    return {name: value for name, value in earlier.items() if name in parameters and (name, value) not in present}

@@ -40,7 +40,7 @@ async def check_approvals(root: Pregel[Any], shape: Shape, config: RunnableConfi
                 needed = await _tools_to_approve(root, graph, state, config, context)
                 if lost := set(tools_in(asked)) - needed.keys():
                     raise lost_answer_error(f"tool/{min(lost)}")
-            elif _NODE in old.keys() - graph.nodes and _is_asked_per_call(asked):
+            elif _NODE in old.keys() - graph.nodes and is_asked_per_call(asked):
                 raise lost_answer_error(f"task/{task.name}")
 
     if _has_node(shape, _NODE):
@@ -124,6 +124,6 @@ def _has_node(shape: Shape, ending: str) -> bool:
     return any(name.endswith(ending) or _has_node(each["inner"], ending) for name, each in shape.items())
 
 
-def _is_asked_per_call(value: object) -> bool:
-    """In that mode, the middleware asks in the node of the tools."""
+def is_asked_per_call(value: object) -> bool:
+    """Return whether an interrupt is for a single call. The middleware then asks in the node of the tools."""
     return isinstance(value, Mapping) and value.get("type") == "tool_approval"

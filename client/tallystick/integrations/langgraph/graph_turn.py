@@ -59,6 +59,7 @@ from tallystick.integrations.langgraph.graph_checks import (
     unchecked_reply,
     without_reply,
 )
+from tallystick.integrations.langgraph.graph_defaults import Defaults, GraphDefaults
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
     Shape,
@@ -130,6 +131,11 @@ async def run_graph(
     approval. To find that out, a continued turn may call the middleware's `when` and `description` functions again.
     Other added middleware gives the run a warning. Neither is noticed in a subagent that a tool invokes, whereas
     `wrap_tool_call` and `interrupt_mode="per_call"` cover every unfinished call.
+
+    If a tool's default changes while its approval is open, the call still gets the earlier value. That takes an `edit`
+    decision, which the model sees too. If `allowed_decisions` lacks `edit`, or the default changes after the
+    middleware's node has finished, the call gets the new value and the run gets a warning. This doesn't cover the
+    fields of nested objects, tools that middleware adds at runtime, or a subagent that a tool invokes.
 
     Example:
         @tallystick.workflow
@@ -203,6 +209,7 @@ class _Asked(TypedDict):
     value: Any
     schema: Any
     tools: list[str]
+    defaults: Defaults
     calls_before: dict[str, int]
 
 
@@ -247,6 +254,7 @@ class _Turn:
         self._declined: set[str] = set()
         """The ids of the interrupts at which a person has said no, or has changed a tool call."""
         self._origins: dict[str, tuple[str, int]] = {}
+        self._defaults = GraphDefaults(scope, graph)
         self._shape = self._stored_shape = shape_of(graph)
         graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
         self._has_checks = any(checks_text(name) for each in graphs for name in getattr(each, "nodes", ()))
@@ -313,6 +321,7 @@ class _Turn:
             ask = partial(self._call, "graph.interrupt")
             calls = [ask([number, at], partial(self._ask, each), each) for at, each in enumerate(asked)]
             for each, answer in zip(asked, await asyncio.gather(*calls), strict=True):
+                self._defaults.asked.update(each.get("defaults", {}))
                 # The answers after a changed question no longer count.
                 answers.setdefault(each["task"], [])[each["count"] :] = [(each, answer)]
         self._unsaved.withdraw()
@@ -423,7 +432,7 @@ class _Turn:
                 self._checked_answers.update(self._origins.values())
             else:
                 unused = {each[0]["key"]: each for of_task in answers.values() for each in of_task}
-            resume: Any = Command(resume={key.partition(":")[0]: unused.pop(key)[1] for key in due}) if due else None
+            resume: Any = Command(resume=dict(self._resume(*unused.pop(key)) for key in due)) if due else None
             value = resume if await self._has_begun() else await self._with_tool_results(given)
             tasks = GraphTasks(
                 scope,
@@ -462,6 +471,16 @@ class _Turn:
             raise _breakpoint_error()
         await self._revise_text(state, given)
         return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked}
+
+    def _resume(self, asked: _Asked, answer: object) -> tuple[str, object]:
+        """Return the id of an interrupt that has just been raised again, and the value with which it continues."""
+        place, raised = self._raised[id_ := asked["key"].partition(":")[0]]
+        question = interrupts.question_of(self._saver.serde, place, raised, pins_tools=True)
+        return id_, self._defaults.add_to(answer, self._ns_of(id_), raised.value, question)
+
+    def _ns_of(self, interrupt_id: str) -> str:
+        part = self._tasks.interrupted.get(interrupt_id) if self._tasks else None
+        return part.ns if part else ""
 
     async def _revise_text(
         self, state: StateSnapshot, given: object, *, is_rejected: bool = False, is_cut: bool = False
@@ -535,7 +554,7 @@ class _Turn:
         self._raised, self._origins, self._tasks = {}, {}, tasks
         own: RunnableConfig = {"metadata": {_TURN: self._name, _OWNER: self._owner}}
         config = merge_configs(
-            self._config, self._at(), own, {"callbacks": [Settling(tasks), tasks, HoldingStarts(tasks)]}
+            self._config, self._at(), own, {"callbacks": [Settling(tasks), tasks, HoldingStarts(tasks), self._defaults]}
         )
         async with tasks.running():  # The mode "messages" makes models stream, and `tasks` emits their tokens.
             stream = self._graph.astream(
@@ -573,6 +592,7 @@ class _Turn:
                     value=question.value,
                     schema=interrupts.schema_with_yes_and_no(question),
                     tools=interrupts.tools_in(raised.value),
+                    defaults=self._defaults.present(self._ns_of(id_), raised.value),
                     calls_before=tasks.answers.counts(task),
                 )
             )

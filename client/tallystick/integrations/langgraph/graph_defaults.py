@@ -1,0 +1,98 @@
+"""Give an approved call the defaults that its tool had when the question was asked.
+
+An `edit` decision is the only public way to change such a call. Where that isn't possible, the run gets a warning. A
+refusal would also fail unchanged programs, since a default that is computed at import can differ on each worker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, TypeAlias
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langgraph.pregel import Pregel
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick.errors import Invalid
+from tallystick.integrations._loop_defaults import changed_defaults, defaults_of
+from tallystick.integrations.langgraph.graph_approvals import is_asked_per_call
+from tallystick.integrations.langgraph.interrupts import tools_in
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.questions import Question, check_answer
+from tallystick.runs.scope import Scope
+
+Defaults: TypeAlias = dict[str, dict[str, JSON]]
+"""The defaults of tools by their paths, which consist of the names of their subgraphs and their own name."""
+
+
+class GraphDefaults(BaseCallbackHandler):
+    """The defaults of a turn's tools. `ns` is always LangGraph's name for a task in the graph that has the tool.
+
+    Attributes:
+        asked: those that each tool had at its latest question.
+    """
+
+    run_inline = ignore_chain = ignore_llm = ignore_chat_model = True
+
+    def __init__(self, scope: Scope, root: Pregel[Any]) -> None:
+        self.asked: Defaults = {}
+        self._run = scope.run
+        self._tools = {
+            f"{path}|{name}": tool
+            for path, graph in [("", root), *root.get_subgraphs(recurse=True)]
+            for node in getattr(getattr(graph, "builder", None), "nodes", {}).values()
+            for name, tool in getattr(node.runnable, "tools_by_name", {}).items()
+        }
+
+    def present(self, ns: str, request: object) -> Defaults:
+        """Return the defaults of the tools that the value of an interrupt asks about."""
+        paths = [_path(ns, call["name"]) for call in _calls_in(request)]
+        return {path: defaults_of(self._parameters(path)) for path in paths}
+
+    def add_to(self, answer: Any, ns: str, request: object, question: Question) -> object:
+        """Return an answer that also passes the changed defaults, as far as its question allows such edits."""
+        if not ((calls := _calls_in(request)) and question.response_schema):
+            return answer
+        is_single = is_asked_per_call(request)
+        for at, call in enumerate(calls):
+            # The interrupt of a custom node may take other answers than the middleware does.
+            with suppress(Invalid, LookupError, TypeError):
+                decisions = [answer] if is_single else list(answer["decisions"])
+                kind, name = decisions[at]["type"], call["name"]
+                given = (decisions[at]["edited_action"] if kind == "edit" else call)["args"]
+                if kind in ("approve", "edit") and (missing := self._missing(_path(ns, name), given)):
+                    decisions[at] = {"type": "edit", "edited_action": {"name": name, "args": given | missing}}
+                    answer = check_answer(question, decisions[at] if is_single else {**answer, "decisions": decisions})
+        return answer
+
+    def on_tool_start(self, serialized: dict[str, Any], *_: Any, **event: Any) -> None:
+        ns, tool = (event.get("metadata") or {}).get("langgraph_checkpoint_ns", ""), serialized.get("name", "")
+        for name in self._missing(_path(ns, tool), event.get("inputs") or {}):
+            warning = (
+                f"the default of {name!r} in tool/{tool} has changed since its approval was asked for, and the call "
+                "got the new value. Check its effect"
+            )
+            warn_once(warning)
+            self._run.loop.call_soon_threadsafe(self._run.replay.notes.add_warning, digest_of(warning), warning)
+
+    def _missing(self, path: str, given: Mapping[str, object]) -> dict[str, JSON]:
+        omitted = {name: value for name, value in self.asked.get(path, {}).items() if name not in given}
+        return changed_defaults(omitted, self._parameters(path)) if omitted else {}
+
+    def _parameters(self, path: str) -> dict[str, Any]:
+        with suppress(Exception):  # The tool may be unknown here, or have no JSON schema.
+            return dict(self._tools[path].args)
+        return {}
+
+
+def _calls_in(request: Any) -> list[Any]:
+    if is_asked_per_call(request):
+        return [request] if "name" in request else []
+    return list(request["action_requests"]) if tools_in(request) else []
+
+
+def _path(ns: str, tool: str) -> str:
+    subgraphs = "|".join(each.partition(":")[0] for each in ns.split("|")[:-1])
+    return f"{subgraphs}|{tool}"

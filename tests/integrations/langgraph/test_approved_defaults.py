@@ -1,0 +1,63 @@
+"""A tool's default changes between the question for its approval and its call."""
+
+import inspect
+
+import pytest
+from langgraph.graph import START, MessagesState, StateGraph
+
+from tests.integrations.durable_scenario import simulate
+from tests.integrations.langgraph.test_added_guards import Paying, agents, middleware
+from tests.integrations.langgraph.test_run_graph import answer_next, chat, deploy
+from tests.simulated.workflows.harness import has_status
+
+pytestmark = pytest.mark.slow
+
+NO_EDITS = {"allowed_decisions": ["approve", "reject"]}
+APPROVE = {"type": "approve"}
+
+
+def edit(**arguments):
+    return {"type": "edit", "edited_action": {"name": "pay", "args": arguments}}
+
+
+@pytest.mark.parametrize("mode", [{}, {"interrupt_mode": "per_call"}], ids=["batched", "per_call"])
+@pytest.mark.parametrize(
+    ("new", "review", "decision", "is_nested", "expected"),
+    [
+        (500, True, APPROVE, False, [10]),
+        (500, True, APPROVE, True, [10]),
+        (500, True, edit(), False, [10]),
+        (500, True, edit(amount=7), False, [7]),
+        (500, True, {"type": "reject"}, False, []),
+        (500, NO_EDITS, APPROVE, True, [500]),
+        (10, NO_EDITS, APPROVE, False, [10]),
+    ],
+)
+def test_an_approved_call_gets_its_earlier_default_or_a_warning(mode, new, review, decision, is_nested, expected):
+    if mode.keys() - inspect.signature(middleware.HumanInTheLoopMiddleware).parameters.keys():
+        pytest.skip("this version of LangChain has only one mode")
+    paid = []
+
+    def deploy_with(default):
+        async def pay(amount: int = default) -> str:
+            """Pay."""
+            paid.append(amount)
+            return "paid"
+
+        asking = middleware.HumanInTheLoopMiddleware({"pay": review}, **mode)
+        graph = agents.create_agent(Paying(), [pay], middleware=[asking])
+        outer = StateGraph(MessagesState).add_node("inner", graph).add_edge(START, "inner")
+        deploy(outer.compile() if is_nested else graph)
+
+    async def scenario(_cluster, client):
+        deploy_with(10)
+        async with client.worker(chat):
+            await has_status(run := await client.agent("ann").start(chat, "Pay."), "waiting")
+        deploy_with(new)
+        async with client.worker(chat):
+            await answer_next(client, run, decision if mode else {"decisions": [decision]})
+            await run.result(timeout_s=60)
+        assert paid == expected
+        assert ["'amount'" in each for each in (await run.info()).warnings] == [True] * paid.count(500)
+
+    simulate(scenario)
