@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 QUESTION_BYTES: Final = 256 * 1024
 """Maximum size of a question with its schema, as JSON text. An answer has the same limit."""
 
+_TRUTH_VALUES: Final = {"yes": "true", "no": "false"}
 _REGEX_BYTES: Final = 1024 * 1024
 
 ID_CHARS: Final = 150
@@ -102,7 +103,8 @@ class Question:
         """The names of the tools whose calls a framework wants to have approved.
 
         LangChain asks about all such calls of one reply in one question. The policy below therefore hides a question
-        that also has another tool, and someone else has to answer it. To allow any mix of several tools, test that
+        that also has another tool, and someone else has to answer it. To get one question for each call, give
+        `HumanInTheLoopMiddleware` the option `interrupt_mode="per_call"`. To allow any mix of several tools, test that
         the set is a subset of them and isn't empty.
 
         The set is empty for other questions, and for those that are encrypted or too large to show. So name the tools
@@ -174,7 +176,12 @@ def check_answer(question: Question, answer: object) -> JSON:
     error = next(validator.iter_errors(value), None)
     if error is not None:
         place = "".join(f"/{token}" for token in error.instance_path)
-        raise _unfit(question, f"at {place or 'its root'}: {error.message[:300]}")
+        shortcuts = meant if isinstance(meant, dict) else {}
+        fitting = [
+            word for key, word in _TRUTH_VALUES.items() if key in shortcuts and validator.is_valid(shortcuts[key])
+        ]
+        hint = f". You can answer {' or '.join(fitting)}" if fitting else ""
+        raise _unfit(question, f"at {place or 'its root'}: {error.message[:300]}{hint}")
     return value
 
 

@@ -1,0 +1,40 @@
+"""The questions about a reply that calls two tools, as a policy and a person see them."""
+
+import inspect
+from types import SimpleNamespace
+
+import pytest
+
+import tallystick
+from tests.integrations.durable_scenario import pay, refund, simulate
+from tests.integrations.langgraph.test_added_guards import agents, middleware
+from tests.integrations.langgraph.test_run_graph import Model, chat, deploy
+from tests.simulated.workflows.harness import has_status
+
+pytestmark = pytest.mark.slow
+
+
+class CallingBoth(Model):
+    async def parts(self, _messages):
+        for name in ("pay", "refund"):
+            yield SimpleNamespace(id=name, name=name, arguments={"amount": 1})
+
+
+@pytest.mark.parametrize(
+    ("mode", "tools"), [({}, [["pay", "refund"]]), ({"interrupt_mode": "per_call"}, [["pay"], ["refund"]])]
+)
+def test_questions_name_their_tools_and_offer_true_and_false(mode, tools):
+    if mode.keys() - inspect.signature(middleware.HumanInTheLoopMiddleware).parameters.keys():
+        pytest.skip("this version of LangChain has only one mode")
+
+    async def scenario(_cluster, client):
+        async with client.worker(chat):
+            await has_status(await client.agent("ann").start(chat, "hi"), "waiting")
+        questions = [each async for each in client.questions()]
+        assert sorted(sorted(each.tools) for each in questions) == tools
+        with pytest.raises(tallystick.Invalid, match="You can answer true or false"):
+            await client.answer(questions[0], "no")
+
+    asking = middleware.HumanInTheLoopMiddleware({"pay": True, "refund": True}, **mode)
+    deploy(agents.create_agent(CallingBoth(), [pay, refund], middleware=[asking]))
+    simulate(scenario)
