@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext
-from typing import Final
+from typing import Final, cast
 from weakref import WeakSet
 
 from tallystick._model.conversion import to_json
@@ -23,6 +23,7 @@ from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
 from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.delays import Delays
+from tallystick.workflows.late_spending import LateSpending
 from tallystick.workflows.new_errors import note_if_in_handler
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
@@ -34,8 +35,6 @@ RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""
 _SURVEYS_AT_ONCE: Final = 16
 """Further blocks in one iteration of the event loop share a survey, so that a large `gather` doesn't stall the loop."""
-_CALLS_OVER_BUDGET: Final = 10
-"""So often may a step still report usage after the budget has run out, since the code can ignore its cancel."""
 _STORING_S: Final = 30.0
 """How long the end of a run waits for results that are being stored."""
 
@@ -67,7 +66,7 @@ class WorkflowControl:
         self._cuts = cuts
         self._call_count = 0
         self._entering: list[str] = []
-        self._paid: set[str] = set()
+        self.late_spending: Final = LateSpending(stored, output, delays)
         self._late_cancels: dict[Call, asyncio.CancelledError] = {}
         """Under a budget, a step that has returned stores its result before its caller gets the run's cancel."""
         self._storing: dict[Call, asyncio.Future[None]] = {}
@@ -134,8 +133,7 @@ class WorkflowControl:
         return self._delays.failed_attempts(call)
 
     async def attempt(self, call: Call, scope: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
-        if is_over_budget := self._output.is_over_budget:
-            self._admit_over_budget(call)
+        self.late_spending.admit(scope, call.label)
         self._output.begin_attempt(scope, int(call.found is not None))
         is_parallel = asyncio.current_task() is not self._code.main  # `Code` guards the function's own task.
         try:
@@ -146,8 +144,6 @@ class WorkflowControl:
             ):
                 result = await function()
         finally:
-            if is_over_budget and call.name in self._paid:
-                self._delays.count_late_spending(call)
             await self._suspension.check_not_held(scope)
         if self._stored.budgeted:
             self._storing[call] = scope.run.loop.create_future()
@@ -225,8 +221,8 @@ class WorkflowControl:
             self._cancellation.raise_in_thread(scope.inside)
         text = self._store.values.text(to_json(value))
         self._output.add(scope, kind, text)
-        if kind == workflow_pb2.OUTPUT_KIND_USAGE and self._output.is_over_budget:
-            self._paid.add(scope.inside)
+        if kind == workflow_pb2.OUTPUT_KIND_USAGE:
+            self.late_spending.report(scope, cast("dict[str, float]", value))
 
     @contextmanager
     def in_users_code(self) -> Iterator[None]:
@@ -237,15 +233,6 @@ class WorkflowControl:
             if not (self._store.calls.closed or self._store.calls.is_source_of(error)):
                 mark_ordinary(error)
             raise
-
-    def _admit_over_budget(self, call: Call) -> None:
-        if self._delays.late_spendings(call) >= _CALLS_OVER_BUDGET:
-            raise QuotaExceeded(
-                f"step {call.label} has reported usage {_CALLS_OVER_BUDGET} times since the budget of run "
-                f"{self._stored.id!r} ran out. If your code catches the cancel, raise it again",
-                reason=Reason.RUN_QUOTA,
-                metadata={"limit": str(_CALLS_OVER_BUDGET)},
-            )
 
     async def _wait_for_attempt(self, call: Call, pause_s: float) -> None:
         self._cancellation.rests(call)

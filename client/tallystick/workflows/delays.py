@@ -40,13 +40,13 @@ class Delays:
         """Return the stored number of failed attempts at a step."""
         return int(note.value["failed"]) if (note := self._note(call.key)) else 0
 
-    def late_spendings(self, call: Call) -> int:
-        """Return how many calls of this step have reported usage although they began after the budget ran out."""
-        return int(note.value["paid"]) if (note := self._note(f"paid {call.label}")) else 0
+    def late_spendings(self, label: str) -> int:
+        """Return how often a step has reported usage since the budget ran out."""
+        return int(note.value["paid"]) if (note := self._note(f"paid {label}")) else 0
 
-    def count_late_spending(self, call: Call) -> None:
-        """Count one more such call."""
-        self._replace(f"paid {call.label}", paid=self.late_spendings(call) + 1)
+    def note_late_spendings(self, label: str, count: int) -> None:
+        """Keep that count for later executions."""
+        self._replace(f"paid {label}", paid=count)
 
     def is_pausing(self, call: Call) -> bool:
         """Return whether a step has a stored pause that no attempt has followed."""

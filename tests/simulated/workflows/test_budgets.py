@@ -216,6 +216,32 @@ async def test_code_that_ignores_its_cancel_cannot_keep_spending(cluster, client
     assert happened == ["paid"] * 12 + ["cleanup"]
 
 
+def report_often(figure):
+    for _ in range(30):
+        happened.append(figure)
+        tallystick.usage(**{figure: 1})
+
+
+@tallystick.step
+async def looping_step(figure):
+    report_often(figure)
+
+
+@pytest.mark.parametrize("step", [looping_step, tallystick.step(report_often)], ids=["async", "blocking"])
+async def test_one_step_cannot_loop_over_paid_calls_but_may_report_other_figures(step):
+    @tallystick.workflow(budget={"dollars": 1})
+    async def looping_cleanup(agent):
+        try:
+            await paid_call(1)
+        finally:
+            for figure in ("rows", "dollars"):
+                await (step(figure) if step is looping_step else asyncio.to_thread(step, figure))
+
+    with pytest.raises(tallystick.QuotaExceeded, match="since the budget"):
+        await tallystick.testing.run(looping_cleanup)
+    assert (happened.count("rows"), happened.count("dollars")) == (30, 10)
+
+
 @tallystick.workflow
 async def always_succeeded(agent):
     try:

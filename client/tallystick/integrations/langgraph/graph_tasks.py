@@ -31,7 +31,7 @@ from pydantic_core import to_jsonable_python
 
 from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
-from tallystick.errors import Invalid, Refused, TallystickError
+from tallystick.errors import Invalid, QuotaExceeded, Refused, TallystickError
 from tallystick.integrations._cut_calls import PartialUsage, note_ended_call, note_open_call, write_notes_soon
 from tallystick.integrations._late_results import keep_worker, warn_of_late_end
 from tallystick.integrations._loops import LoopOptions, ends_turn, is_cancelled, outline, refusal_in
@@ -237,7 +237,7 @@ class GraphTasks(BaseCallbackHandler):
         """Let the block invoke the graph. A call that is late ends it with `TimeoutError` or `LateModelError`."""
         await self.answers.load()
         _RUNNING.set(self)
-        _FAILING.set(self._failing if self._timed_out or self._options.model.limit else None)
+        _FAILING.set(self._failing)
         try:
             with CURRENT.narrowed_by(self._scope_of_code), self.permits.running() if self.permits else nullcontext():
                 async with self._limit:
@@ -395,6 +395,7 @@ class GraphTasks(BaseCallbackHandler):
             elif parent is not self._root:
                 self._subgraphs[event.get("parent_run_id")] = part.ns.rpartition("|")[0]
             self._begin(run_id, parent, part)
+            self._check_budget(run_id, part)
             if parent is self._root and metadata["langgraph_step"] != self._last_step:
                 if self._execution.suspension.is_handed_back and outer.may_suspend:
                     self.held_starts[run_id] = partial(self._execution.suspension.before_making, outer.chain[0])
@@ -579,14 +580,32 @@ class GraphTasks(BaseCallbackHandler):
                 "a model with a limit can't take several prompts in one call, since LangChain sends none of them "
                 "before all have their permits. Call invoke or ainvoke for each prompt"
             )
+        try:
+            self._check_budget(run_id, part)
+        except QuotaExceeded as refusal:
+            error = refusal
         if error:
             self._end(run_id, error)
-            if running_loop() is not self._run.loop:  # LangChain would ignore a coroutine's error here.
+            if label != "model" or running_loop() is not self._run.loop:
                 raise error
             self._failing.errors[run_id] = error
         elif self.permits and retry.limit:
-            self.permits.begin(run_id, retry.limit, part.scope, partial(self._start_timer, part), part.is_only_call)
+            on_taken = partial(self._start_with_permit, run_id, part)
+            self.permits.begin(run_id, retry.limit, part.scope, on_taken, part.is_only_call)
         return part
+
+    def _start_with_permit(self, run_id: UUID, part: Part) -> None:
+        self._check_budget(run_id, part)
+        self._start_timer(part)
+
+    def _check_budget(self, run_id: UUID, part: Part) -> None:
+        """Refuse a part that would keep spending. That also ends the tasks around it if their code catches it."""
+        try:
+            self._execution.control.late_spending.admit(part.scope, part.label)
+        except QuotaExceeded as refusal:
+            part.refusal = refusal
+            self._end(run_id, refusal)
+            raise
 
     def _scope(self, outer: Scope, name: str) -> Scope:
         scope = Scope(self._run, name, Caller(outer, is_thread=False, handling=None))
@@ -789,7 +808,7 @@ class HoldingStarts(BaseCallbackHandler):
 class _FailingStarts(BaseCallbackHandler):
     """Fails late or refused model calls. After an inline handler's error, LangChain leaves coroutines unawaited."""
 
-    raise_error = ignore_chain = ignore_agent = ignore_retriever = True
+    raise_error = ignore_chain = ignore_agent = ignore_retriever = ignore_retry = ignore_custom_event = True
 
     def __init__(self) -> None:
         self.errors: Final[dict[UUID, Exception]] = {}
@@ -798,7 +817,12 @@ class _FailingStarts(BaseCallbackHandler):
     def ignore_llm(self) -> bool:
         return not self.errors
 
-    async def on_llm_start(self, *_: Any, run_id: UUID, **_event: Any) -> None:
+    @property
+    def ignore_chat_model(self) -> bool:
+        return not self.errors
+
+    def on_llm_start(self, *_: Any, run_id: UUID, **_event: Any) -> None:
+        """This is no coroutine, since a blocking call would ignore the error of one."""
         if error := self.errors.pop(run_id, None):
             raise error
 

@@ -162,6 +162,7 @@ async def run_graph(
         Conflict: Another turn has continued the thread since this one began, or a deleted agent has left it.
         Invalid: The caller is no async workflow, or the graph has breakpoints or another kind of checkpointer.
         NotFound: A replay needs the turn's last checkpoint, which has been removed.
+        QuotaExceeded: A node, a tool or all models together have used their ten reports since the budget ran out.
     """
     scope, config = CURRENT.get(), config or {}
     if scope is None or execution_of(scope) is None:
