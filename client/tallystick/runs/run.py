@@ -73,6 +73,7 @@ class Run:
         self.submit: Final[Submit[JSON]] = submit or partial(asyncio.run_coroutine_threadsafe, loop=self.loop)
         self.threads: Final[dict[object, int]] = {}
         self.tasks: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
+        self.tasks_in_races: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
         self.cancels: Final = ThreadCancels()
         self.has_ended = False
         self._is_async_workflow = bool(workflow) and submit is None

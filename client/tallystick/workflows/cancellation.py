@@ -37,6 +37,9 @@ from tallystick.workflows.values import Cancelled
 THREAD_STEPS_S: Final = 600.0
 """How long the cleanup of a cancelled run, and the end of any run, wait for a step that still works on a thread."""
 
+CANCELLED_TASKS_S: Final = 600.0
+"""How long a run whose function has ended waits for its cancelled tasks."""
+
 SLOW_REPLAY_S: Final = 60.0
 """How long a cancel waits for the next call of a replay that has not yet come as far as the run had."""
 
@@ -253,6 +256,25 @@ class Cancellation:
                     self.rests(call)
             await asyncio.wait([self._suspension.over], timeout=_LOOK_AGAIN_S)
 
+    async def wait_for_tasks(self) -> None:
+        """Let cancelled tasks finish their cleanup, since `asyncio.gather` raises as soon as the first has ended."""
+        over, until_s = self._suspension.over, self._loop.time() + CANCELLED_TASKS_S
+        while not over.done() and (tasks := self._code.cancelled_tasks()):
+            if self._loop.time() >= until_s:
+                warning = (
+                    f"workflow {self._stored.workflow} has stopped waiting for a cancelled task after "
+                    f"{CANCELLED_TASKS_S:g} seconds, so its cleanup may be incomplete. Check what it has left, and "
+                    "use asyncio.TaskGroup for tasks whose cleanup takes longer"
+                )
+                warn_once(warning)
+                self._scope.run.replay.notes.add_warning(digest_of(["cancelled task"]), warning)
+                return
+            ended, _ = await asyncio.wait(tasks, timeout=_LOOK_AGAIN_S)
+            for task in ended:
+                if not task.cancelled() and isinstance(error := task.exception(), Exception):
+                    text = "a cancelled task of run %s has ended with %s, too late to fail the run"
+                    logger.warning(text, self._stored.id, type(error).__name__)
+
     @property
     def is_replaying(self) -> bool:
         """Whether the code may not have come as far as an earlier execution."""
@@ -422,8 +444,7 @@ class Cancellation:
         self._reached, self._code.stop_at = set(self._open), ""
         self._threads.take(None, Cancelled)
         self.interrupt_waits()
-        if self._code.future is not None:
-            self._code.future.cancel()
+        self._code.cancel()
 
     def _is_at_earlier_place(self) -> bool:
         if self._earlier is None:

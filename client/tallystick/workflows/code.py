@@ -46,6 +46,13 @@ class Code:
         self._loop_calls: Counter[object] = Counter()
         self._place = ""
         self._visits: Counter[str] = Counter()
+        self._earlier_cancels: dict[asyncio.Task[object], int] | None = None
+        """How often each task had been cancelled before the run's cancel. A `TaskGroup` can leave such a count."""
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the function has returned or raised. Its tasks may still be running."""
+        return self.future is not None and self.future.done()
 
     @property
     def position(self) -> str:
@@ -61,6 +68,19 @@ class Code:
             self.future = self.main = asyncio.create_task(self._awaited(function))
         self.future.add_done_callback(retrieve)
         return self.future
+
+    def cancel(self) -> None:
+        """Give an async function the run's cancel."""
+        self._earlier_cancels = {task: task.cancelling() for task in self._run.tasks}
+        if self.future is not None:
+            self.future.cancel()
+
+    def cancelled_tasks(self) -> set[asyncio.Task[object]]:
+        """Return the unfinished tasks that were cancelled within a race, or since the run's cancel."""
+        tasks = {task for task in self._run.tasks_in_races if task.cancelling()}
+        if (earlier := self._earlier_cancels) is not None:
+            tasks.update(task for task in self._run.tasks if task.cancelling() > earlier.get(task, 0))
+        return {task for task in tasks if not task.done()}
 
     def count_call(self, change: int) -> None:
         """Record that the current task begins a call (1) or ends one (-1)."""

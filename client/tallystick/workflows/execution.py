@@ -417,6 +417,7 @@ class Execution:
         self.cancellation.start(self._last_kept)
         ends: list[asyncio.Future[Any]] = [code, self.suspension.over]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        await self.cancellation.wait_for_tasks()
         if self.suspension.over.done():
             # Nothing can interrupt a thread that is in a step.
             is_in_step = self._blocking is not None and self.suspension.suspending is None

@@ -146,6 +146,10 @@ class RunHandle(Generic[ResultT]):
         blocking, and the steps that it calls afterwards still run. The cancel also reaches the runs behind a child
         that has ended, unless they are planned for a later time.
 
+        The run ends once the tasks that got the cancel have ended, such as those of an `asyncio.gather`. If they
+        outlast its function, it keeps its worker for up to ten minutes, and then ends with a warning. Their errors
+        are only logged. Use `asyncio.TaskGroup` if a cleanup may take longer, or must be able to fail the run.
+
         Args:
             force: end the runs at once, without their workers. Nothing is cleaned up.
             descendants: cancel all open descendants, including planned ones, even if this run has ended. This stops a

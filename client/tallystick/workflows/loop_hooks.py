@@ -17,6 +17,7 @@ from typing import Any, Final, cast
 from weakref import WeakSet
 
 from tallystick._inspection.stacks import is_from_signal_handler
+from tallystick.runs.contestants import contestants_around
 from tallystick.runs.current import CURRENT
 from tallystick.runs.limit_block import AROUND
 
@@ -36,6 +37,8 @@ def hook(loop: asyncio.AbstractEventLoop) -> None:
         task = plain_task(_WithoutExit(coro), **options)
         if scope.run.loop is loop:
             scope.run.tasks.add(task)
+            if contestants_around(scope):
+                scope.run.tasks_in_races.add(task)
             for permit in AROUND.get():
                 if permit.cleanup_tasks is not None and permit.is_waived(scope, sys.exception()):
                     permit.cleanup_tasks.add(task)

@@ -409,7 +409,8 @@ class Suspension:
             self._on_change()
 
     def _is_at_work(self) -> bool:
-        return 0 in self._open_loops.values() or self._code.may_continue()
+        # The wait for cancelled tasks after the function's end has a time limit, which a suspension would lose.
+        return self._code.has_ended or 0 in self._open_loops.values() or self._code.may_continue()
 
     def _end_replay(self) -> None:
         if (after_replay := self.after_replay) and not (self.is_handed_back or self._is_at_work()):
