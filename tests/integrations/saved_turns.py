@@ -193,6 +193,10 @@ class InterruptedLoops:
         assert execute(lambda _: self.say("twice", pay=pay)) == "done: twice"
         assert ["stopped after it had asked for pay." in each for each in PROGRAM["warnings"]] == [True]
 
+    def test_the_warning_for_an_unsaved_turn_names_its_key(self):
+        execute(lambda agent: agent.first(turn=self.say("wait", key="k1"), late=agent.sleep(20)))
+        assert ['(key="k1") stopped after' in each for each in PROGRAM["warnings"]] == [True]
+
     def test_a_call_that_has_taken_its_key_is_finished_although_a_deploy_adds_its_approval(self):
         async def scenario(cluster, client):
             async with client.worker(replayed, grace_s=0):

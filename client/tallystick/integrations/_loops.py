@@ -52,6 +52,7 @@ from tallystick.runs.http_errors import is_rejection
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.previews import preview_of
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import step_function
@@ -215,6 +216,12 @@ class Loop:
     def tool_calls(self) -> ToolCalls:
         return ToolCalls(self.scope or _scope(), self.name, self.id)
 
+    @property
+    def description(self) -> str:
+        """The words by which a warning tells this turn from parallel ones."""
+        key, guard = cast("list[JSON]", self.id)[1], (self.scope or _scope()).run.replay.guard
+        return f"agent {self.name!r}" + (f" ({preview_of({'key': key}, guard)})" if key else "")
+
     @cached_property
     def unsaved(self) -> UnsavedTurn:
         """The run's warning for this turn. The adapter withdraws it once the turn has finished or is saved."""
@@ -259,7 +266,7 @@ class Loop:
             self.tool_calls.check_reached()
         note_unsaved = None
         if is_tool and self.scope and not self.has_begun(label, place):
-            note_unsaved = partial(self.unsaved.add, f"agent {self.name!r}", label, self._first_name(label, place))
+            note_unsaved = partial(self.unsaved.add, self.description, label, self._first_name(label, place))
         if is_tool:  # Without a limit, the begin of a call may be missing after a crash.
             self._note_start(label, place, may_have_run=not retry.limit)
 
