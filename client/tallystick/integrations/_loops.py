@@ -218,7 +218,7 @@ class Loop:
 
     @property
     def description(self) -> str:
-        """The words by which a warning tells this turn from parallel ones."""
+        """The name of this turn in a warning. Its key distinguishes it from parallel turns."""
         key, guard = cast("list[JSON]", self.id)[1], (self.scope or _scope()).run.replay.guard
         return f"agent {self.name!r}" + (f" ({preview_of({'key': key}, guard)})" if key else "")
 

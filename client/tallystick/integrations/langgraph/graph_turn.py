@@ -419,7 +419,7 @@ class _Turn:
             await scope.run.replay.log.store_begin(scope.inside)
         if scope.attempt > 1:
             await GraphText(self._scope, self._name).withdraw_unfinished()
-        on_tool = partial(self._unsaved.add, f"agent {self._loop.name!r}") if self._is_single_use else None
+        on_tool = partial(self._unsaved.add, self._loop.description) if self._is_single_use else None
         unused: dict[str, _Answer] = {}
         due: list[str] = []
         limit, first = {**(self._graph.config or {}), **self._config}.get("recursion_limit"), self._checkpoints
