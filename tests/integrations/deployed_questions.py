@@ -6,10 +6,12 @@ from functools import partial
 import pytest
 
 import tallystick
+from tests.integrations import durable_scenario
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.loop_checks import PROGRAM, replayed
-from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.harness import has_status, killed_afterwards
 from tests.simulated.workflows.test_deploys import is_held
+from tests.wait import until
 
 
 async def approvals(client):
@@ -66,7 +68,7 @@ class DeployedQuestions:
 
         simulate(scenario)
 
-    def test_a_kept_call_that_has_no_result_still_needs_its_approval(self, monkeypatch):
+    def test_a_kept_call_that_has_no_result_needs_an_approval_for_other_arguments(self, monkeypatch):
         monkeypatch.setitem(SCRIPTS, "return", [[("refund", 5)]])
 
         async def scenario(cluster, client):
@@ -76,11 +78,39 @@ class DeployedQuestions:
                 run = await client.agent("ann").start(replayed)
                 await answer_all(cluster, client, value=True)
                 deploy(partial(self.say, "return", name="new"))
+                SCRIPTS["return"] = [[("refund", 6)]]
                 await client.answer("sure", value=True)
                 await is_held(run)
                 await run.resolve("keep")
                 assert await answer_all(cluster, client, value=False) == 1
             assert not world.bank
+
+        simulate(scenario)
+
+    @pytest.mark.parametrize(("decision", "amount", "asks"), [("keep", 5, 0), ("keep", 6, 1), ("repeat", 5, 1)])
+    def test_the_model_is_not_told_that_a_begun_refund_was_not_made(self, monkeypatch, decision, amount, asks):
+        monkeypatch.setitem(SCRIPTS, "return", [[("refund", 5)]])
+        told, model = [], durable_scenario.model
+        monkeypatch.setattr(durable_scenario, "model", lambda said: told.append(said[-1].text) or model(said))
+
+        async def scenario(cluster, client):
+            deploy(partial(self.say, "return"))
+            async with killed_afterwards(cluster, replayed):
+                await has_status(run := await client.agent("ann").start(replayed), "waiting")
+                await client.answer((await approvals(client))[0], value=True)
+                await until(lambda: world.bank)
+                await cluster.sleep(0.5)
+            deploy(partial(self.say, "return", name="new"))
+            SCRIPTS["return"] = [[("refund", amount)]]
+            async with client.worker(replayed):
+                await is_held(run)
+                await run.resolve(decision)
+                assert await answer_all(cluster, client, value=False) == asks
+                await client.agent("ann").send("go on")
+                await run.result(timeout_s=60)
+            assert {amount: world.begun[key] for key, amount in world.bank.items()} == {-5: 2 - asks}
+            assert ("may already have happened" if asks else "booked -5") in told[-1]
+            assert asks or not (await run.info()).warnings
 
         simulate(scenario)
 

@@ -132,10 +132,20 @@ async def check_replaced_steps(scope: Scope, name: str, *, has_key: bool) -> Non
             "the new workflow another name",
             metadata={"loop": name},
         )
+    note_passed(scope, steps)
+
+
+def note_passed(scope: Scope, steps: list[StoredCall]) -> None:
+    """Let the run warn at its end if it has still not asked for one of these steps."""
+    notes = scope.run.replay.notes
     for each in steps[:CANDIDATES]:
-        was_in_handler = any(failed < each.seq < retried for failed, retried in replay.notes.retried_failures)
-        if not (was_in_handler or replay.notes.get(PASSED, each.id)):
-            replay.notes.add(PASSED, each.id, {"step": each.name})
+        if not (may_have_handled_error(scope, each) or notes.get(PASSED, each.id)):
+            notes.add(PASSED, each.id, {"step": each.name})
+
+
+def may_have_handled_error(scope: Scope, step: StoredCall) -> bool:
+    """Return whether a step lies between a failure and its retry, so that unchanged code may not ask for it again."""
+    return any(failed < step.seq < retried for failed, retried in scope.run.replay.notes.retried_failures)
 
 
 async def _unasked_steps(scope: Scope) -> list[StoredCall]:

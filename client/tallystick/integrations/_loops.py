@@ -7,6 +7,7 @@ is stored beside its result. Open runs find their results by these three, so the
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
@@ -49,8 +50,8 @@ from tallystick.runs.contestants import Contestant, contestants_in, contestants_
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS, OWN_COUNTS
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.http_errors import is_rejection
-from tallystick.runs.identity import call_digest, call_name
-from tallystick.runs.notes import BEGUN, KEPT
+from tallystick.runs.identity import call_digest, call_name, call_parts
+from tallystick.runs.notes import BEGUN, DIVERGED, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
@@ -71,6 +72,7 @@ ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 HOOK_WARNING: Final = "hooks get the result of the tool {!r} as stored JSON or text, not as its object. Return JSON"
 REFUSED: Final = "This tool call was refused, and has not been made."
 DECLINED: Final = "A person has declined this tool call."
+DECLINED_REPEAT: Final = "A person has declined to repeat this tool call. Its effect may already have happened."
 NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
 NOT_MADE: Final = "The turn ended before this call could begin, so it has not been made."
 UNRELEASED: Final = "This call has finished, but the turn ended before its result was released."
@@ -210,6 +212,8 @@ class Loop:
     """By their places, the tool calls that are known to wait for an approval or a permit, or that may have run."""
     _answers: dict[str, object] = field(default_factory=dict)
     """The answers to approvals, by their places."""
+    _repeats: set[str] = field(default_factory=set)
+    """The places of the approvals whose calls replace stored ones."""
     _open_calls: dict[str, OpenCall] = field(default_factory=dict)
 
     @cached_property
@@ -346,10 +350,20 @@ class Loop:
         """Return whether an earlier execution has stored this call, with or without its result."""
         return self._stored(label, place) is not None
 
+    def has_own_tool_calls(self) -> bool:
+        """Return whether the loop has called a tool, apart from the stored calls that a person has let it keep."""
+        scope = self.scope or _scope()
+        ids = (digest_of(name) for name in self._names if call_parts(name)[0].startswith("tool/"))
+        return any(each in scope.asked and not scope.run.replay.notes.get(KEPT, each) for each in ids)
+
+    def refusal_text(self, place: JSON) -> str:
+        """Return the text that the model gets for a tool call that a person has declined."""
+        return DECLINED_REPEAT if str(place) in self._repeats else DECLINED
+
     def missing_result(self, place: JSON) -> str:
         """Return the text that the model gets for a tool call that has no result when the loop is cut off."""
         if self._answers.get(str(place), True) is not True:
-            return DECLINED
+            return self.refusal_text(place)
         scope = self.scope or _scope()
         has_other_names = any(scope.run.replay.notes.get(KEPT, digest_of(name)) for name in self._names)
         is_waiting = not (self._may_have_run.get(str(place), True) or has_other_names)
@@ -431,25 +445,36 @@ class Loop:
         if not (made or notes.get(KEPT, digest_of(name))) and self.tool_calls.was_refused(f"approval/{tool}", place):
             return False
         keeps_approval = notes.get(KEPT, digest_of(self._first_name(f"approval/{tool}", place)))
-        if not (was_asked or keeps_approval or is_hosted) and await self._keeps_result(f"tool/{tool}", place):
-            return True
+        with_defaults = self._defaults(place, tool, schema).add_to
+        if not (was_asked or keeps_approval or is_hosted) and (kept := await self._kept_call(f"tool/{tool}", place)):
+            was_approved = notes.get(BEGUN, _approval_key(kept, with_defaults(arguments, was_asked=False)))
+            if was_approved or _scope().run.replay.has_result(kept):
+                _scope().record_call(kept)  # The call may wait for other approvals, whose checks must not find it.
+                return True
+        if notes.get(KEPT, digest_of(name)) or any(each.value["new"] == name for each in notes.of_kind(DIVERGED)):
+            self._repeats.add(str(place))
+        shown = with_defaults(arguments, was_asked=was_asked)
         asked = self._stored(f"approval/{tool}", place)
         was_answered = bool(asked and asked.step and asked.step.is_completed)
         stores_begin = bool(self.options and self.options.tool.limit) and not is_hosted
         self._note_start(f"tool/{tool}", place, may_have_run=was_answered and not (is_blocked or stores_begin))
-        shown = self._defaults(place, tool, schema).add_to(arguments, was_asked=was_asked)
         call = partial(self.call, on_outcome=lambda answer: self._answers.update({str(place): answer}))
-        return await call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True) is True
+        answer = await call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True)
+        if answer is True and not notes.get(BEGUN, key := _approval_key(name, shown)):
+            notes.add(BEGUN, key, {})
+        return answer is True
 
-    async def _keeps_result(self, label: str, place: JSON) -> bool:
-        """Return whether a person has given a tool call the result of another, so that the tool won't run."""
+    async def _kept_call(self, label: str, place: JSON) -> str:
+        """Return the name of the stored call that a person has let a tool call keep, or an empty string."""
         scope, step = _scope(), replace(_STEP, label=label, name=label, is_tool=True, loop_input=self.input_digest)
         name = await check_before_approval(scope, step.call((self.id, place, None), {}), self.port_check)
         is_made_again = self.end and self.end.is_made_again(self._first_name(label, place))
-        if is_made_again or not scope.run.replay.has_result(name):
-            return False
-        scope.record_call(name)  # The call may wait for other approvals, whose checks must not find this result.
-        return True
+        return "" if is_made_again else name
+
+
+def _approval_key(name: str, arguments: JSON) -> str:
+    """Return the key of the note which says that a person has approved these arguments for the named tool call."""
+    return digest_of(["approved", name, json.dumps(arguments, sort_keys=True, default=repr)])
 
 
 def first_call_name(label: str, place: JSON, inside: str, loop_id: JSON) -> str:

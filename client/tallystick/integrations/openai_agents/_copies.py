@@ -32,7 +32,6 @@ from tallystick.errors import Invalid
 from tallystick.integrations._cut_calls import PartialUsage
 from tallystick.integrations._loop_ends import is_cut_for_good
 from tallystick.integrations._loops import (
-    DECLINED,
     HOOK_WARNING,
     NO_RESULT,
     REFUSED,
@@ -367,7 +366,7 @@ class DurableCopies:
         if asks:
             self._keep_call(place, data.context.tool_call)
             if not await self._in_tool(loop.approve(place, tool.name, _parsed(arguments), tool.params_json_schema)):
-                return ToolGuardrailFunctionOutput.reject_content(DECLINED)
+                return ToolGuardrailFunctionOutput.reject_content(loop.refusal_text(place))
         return ToolGuardrailFunctionOutput.allow()
 
     async def _in_tool(self, call: Awaitable[T]) -> T:

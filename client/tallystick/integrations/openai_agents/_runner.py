@@ -53,6 +53,10 @@ async def run_agent(
     values, even if a deploy has changed them since. This doesn't cover the fields of nested objects, or a default of
     None, which the SDK removes from a strict schema.
 
+    If a deploy changes the agent's name or the key after the session has got the turn, the model is called again, but
+    the session keeps only the saved turn. If the input or the context has changed too, or a tool is called again, the
+    session gets both turns, and the run has a warning.
+
     If a turn is cut off, an answer that output guardrails have yet to pass is neither saved nor left in the run's
     output. A final answer that comes from a tool, as with `stop_on_first_tool`, isn't in the output, so `emit` it.
 

@@ -12,7 +12,9 @@ from agents import RunContextWrapper, Session, TResponseInputItem
 from agents.memory import resolve_session_limit
 
 from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
 from tallystick.integrations._loops import NO_RESULT, Loop
+from tallystick.integrations.openai_agents._saved_turns import SavedTurns
 from tallystick.integrations.openai_agents._sessions import TallystickSession
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
@@ -36,6 +38,8 @@ class TurnSession:
         self.session_id = session.session_id
         self.session_settings = getattr(session, "session_settings", None)
         self._session, self._loop = session, loop
+        name = session.agent_name if isinstance(session, TallystickSession) else str(session.session_id)
+        self._saved = SavedTurns(loop, name)
         self._items: list[TResponseInputItem] = []
         self._earlier: dict[int | None, list[TResponseInputItem]] = {}
         self._has_ended = False
@@ -49,9 +53,10 @@ class TurnSession:
         if limit not in self._earlier:
             items = await self._read(limit)
             if limit is None:  # The whole history would make each turn larger than the one before.
-                self._earlier[limit] = items[: await self._first("length", len(items))]
+                length = await self._saved.read("length", len(items))
+                self._earlier[limit] = items[: await self._first("length", length)]
             else:
-                self._earlier[limit] = await self._first(limit, items)
+                self._earlier[limit] = await self._first(limit, await self._saved.read(limit, items))
         items = self._earlier[limit] + self._items
         return items if limit is None else items[max(0, len(items) - limit) :]
 
@@ -84,6 +89,11 @@ class TurnSession:
             items += reply
         if not self._has_ended:
             items = _with_closed_approvals(items)
+        if not (self._writes or self._saved.has_own_write()):
+            has_acted = self._loop.has_own_tool_calls() or any(each.get("type") == "mcp_call" for each in items)
+            if not has_acted and await self._saved.stand_in(self.store if self._has_ended else None):
+                return
+            await self._saved.note_passed()
         for number in itertools.count(1):
             part = f"part {number}"
             if part not in self._writes:  # Otherwise a cancel has interrupted this method.
@@ -93,6 +103,7 @@ class TurnSession:
             items = _without(items, self._writes[part][0])
         if self._has_ended:
             await self._add(None, items)
+            await self._saved.store_stand_in()
 
     async def _add(self, part: str | None, items: list[TResponseInputItem]) -> None:
         session, scope = self._session, self._loop.scope
@@ -102,13 +113,14 @@ class TurnSession:
         items, start = self._writes[part]
         key = digest_of([scope.run.effect_seed, scope.id, self._loop.id, part]) if scope and scope.run.workflow else ""
 
-        async def add() -> None:
+        async def add() -> JSON:
             if isinstance(session, TallystickSession) and (run := current_run()):
                 await session.add_items(items, idempotency_key=key or run.effect_key)
-                return
-            stored = await self._read(_ALL)
-            if not any(stored[at : at + len(items)] == items for at in range(start, len(stored))):
-                await session.add_items(items, **self._options)
+            else:
+                stored = await self._read(_ALL)
+                if not any(stored[at : at + len(items)] == items for at in range(start, len(stored))):
+                    await session.add_items(items, **self._options)
+            return None if part else self._saved.receipt
 
         await self._loop.call("session/add", part, add, RetryPolicy())
         if items and not isinstance(session, TallystickSession) and not await self._read(1):

@@ -34,7 +34,7 @@ from pydantic_ai.models import Model
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
-from pydantic_ai.tools import ToolApproved
+from pydantic_ai.tools import ToolApproved, ToolDenied
 from pydantic_ai.toolsets import AbstractToolset
 from pydantic_ai.usage import RunUsage
 
@@ -411,11 +411,14 @@ class _Step:
         return result
 
 
-async def _approve(loop: Loop, ctx: RunContext[Any], call: ToolCallPart, *, is_blocked: bool) -> bool | ToolApproved:
+async def _approve(
+    loop: Loop, ctx: RunContext[Any], call: ToolCallPart, *, is_blocked: bool
+) -> bool | ToolApproved | ToolDenied:
     place, tool, arguments = _place(ctx, call.tool_call_id), call.tool_name, call.args_as_dict()
     schema = ctx.tools[tool].parameters_json_schema if tool in ctx.tools else {}
     if not await loop.approve(place, tool, arguments, schema, is_blocked=is_blocked):
-        return False
+        text = loop.refusal_text(place)
+        return False if text == _loops.DECLINED else ToolDenied(text)
     defaults = loop.changed_defaults(place, tool, schema)
     if not defaults or loop.replays_result(f"tool/{tool}", place):  # A finished call must not fail a new validation.
         return True

@@ -1,0 +1,89 @@
+"""Recognise a turn that its session has got before a deploy changed the agent's name or the key.
+
+A new turn stands in for a saved one with the same session, input and context, unless the code asks for that one too.
+This may show only later in the replay. In that case the new turn was added in front, and the session gets it then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final, cast
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick.integrations._loop_changes import may_have_handled_error, note_passed
+from tallystick.integrations._loops import Loop, first_call_name
+from tallystick.runs.notes import PASSED
+from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.stored_calls import StoredCall
+
+
+class SavedTurns:
+    """The turns that earlier executions have saved, as one loop sees them.
+
+    Attributes:
+        receipt: the result of the step that saves the end of this loop's turn.
+    """
+
+    def __init__(self, loop: Loop, session: str) -> None:
+        self._loop, self._scope = loop, cast("Scope", loop.scope)
+        self._turn = digest_of([self._scope.id, session, loop.input_digest])
+        self.receipt: Final[JSON] = {"turn": self._turn, "loop": loop.id}
+
+    def has_own_write(self) -> bool:
+        """Return whether an earlier execution has begun to save this very loop's turn."""
+        return self._loop.has_begun("session/add", None) or self._loop.has_begun("session/read", "part 1")
+
+    async def read(self, place: str | int, present: object) -> object:
+        """Return what the saved turn has read, so that the model doesn't see that turn. Otherwise return `present`."""
+        if self._loop.has_begun("session/read", place) or not (found := await self._find()):
+            return present
+        earlier = await self._result(first_call_name("session/read", place, self._scope.inside, found[1]))
+        return present if earlier is None else earlier
+
+    async def stand_in(self, store: Callable[[], Awaitable[None]] | None) -> bool:
+        """Return whether the session has this turn. A finished turn passes `store`, in case that proves wrong."""
+        if (found := await self._find()) and store:
+            saved, notes = found[0], self._scope.run.replay.notes
+            self._scope.record_call(saved.name)
+            self._scope.stand_ins[saved.name] = store
+            notes.withdraw(filter(None, [notes.get(PASSED, saved.id)]))
+        return found is not None
+
+    async def store_stand_in(self) -> None:
+        """Save the turn that was taken for this one, if there is any."""
+        name = first_call_name("session/add", None, self._scope.inside, self._loop.id)
+        if store := self._scope.stand_ins.get(name):
+            await store()
+            del self._scope.stand_ins[name]
+
+    async def note_passed(self) -> None:
+        """Let the run warn if it never asks for a saved turn, since this one may be the same with another input."""
+        note_passed(self._scope, await self._unasked())
+
+    async def _find(self) -> tuple[StoredCall, JSON] | None:
+        """Return the step that has saved an equal turn, and the id of its loop."""
+        for each in await self._unasked():
+            if each.origin.identity.endswith(self._loop.input_digest):
+                receipt = await self._result(each.name)
+                if isinstance(receipt, dict) and receipt["turn"] == self._turn and each.id not in self._scope.asked:
+                    return each, receipt["loop"]
+        return None
+
+    async def _unasked(self) -> list[StoredCall]:
+        """Return the stored writes to sessions that unchanged code would still ask for."""
+        scope, replay = self._scope, self._scope.run.replay
+        if not (scope.run.workflow and replay.stored.may_have_unasked(scope, "session/add")):
+            return []
+        if replay.divergence.lost_tasks:  # The replay skips their turns.
+            return []
+        with outside_runs(), scope.order.looking():
+            steps = await replay.stored.unasked(scope, "session/add")
+        around = {each.id for each in scope.chain}
+        steps = [each for each in steps if each.step and around.issuperset(each.origin.outer_ids)]
+        return [each for each in steps if not (each.origin.is_skippable or may_have_handled_error(scope, each))]
+
+    async def _result(self, name: str) -> JSON:
+        with outside_runs(), self._scope.order.looking():
+            found = await self._scope.run.replay.log.find(name)
+        return found.result if found and found.is_completed else None

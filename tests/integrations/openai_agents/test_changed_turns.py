@@ -1,0 +1,134 @@
+"""What a session holds if a deploy changes a turn that it has already got."""
+
+import pytest
+from agents import SessionSettings
+
+import tallystick
+from tallystick.integrations.openai_agents import TallystickSessions, run_agent
+from tests.integrations.durable_scenario import SCRIPTS, simulate, world
+from tests.integrations.loop_checks import PROGRAM, execute, replayed
+from tests.integrations.openai_agents.test_durable import ScenarioModel, bot, message
+from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.test_deploys import is_held
+
+pytestmark = pytest.mark.slow
+
+
+class ListSession:
+    def __init__(self, session_id):
+        self.session_id, self.items = session_id, []
+
+    async def get_items(self, limit=None):
+        return self.items[-(limit or 0) :]
+
+    async def add_items(self, items):
+        self.items += items
+
+
+def turn(text, name="bot", key=None, session="s"):
+    return text, name, key, session
+
+
+CHANGES = {
+    "name": ([turn("a")], [turn("a", "new")], ["a", ""]),
+    "added key": ([turn("a")], [turn("a", key=1)], ["a", ""]),
+    "changed key": ([turn("a", key=1)], [turn("a", key=2)], ["a", ""]),
+    "two turns": ([turn("a"), turn("b")], [turn("a", "new"), turn("b", "new")], ["ab", ""]),
+    "one more equal turn": ([turn("a")] * 2, [turn("a", "new")] * 3, ["aaa", ""]),
+    "in front": ([turn("a")], [turn("b", "new"), turn("a")], ["ab", ""]),
+    "equal in front": ([turn("a")], [turn("a", "new"), turn("a")], ["aa", ""]),
+    "in front of renamed": ([turn("a")], [turn("b", "new"), turn("a", "new")], ["ab", ""]),
+    "other session": ([turn("a")], [turn("a", "new", session="t"), turn("a", "new")], ["a", "a"]),
+    "name and input": ([turn("a")], [turn("b", "new")], ["ab", ""]),
+}
+
+
+@pytest.mark.parametrize("is_ours", [True, False])
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_session_gets_each_turn_once(change, is_ours):
+    before, after, expected = CHANGES[change]
+    versions, others = [before], {name: ListSession(name) for name in "st"}
+
+    async def body(agent):
+        session_of = TallystickSessions(agent.client).session if is_ours else others.get
+        for text, name, key, session in versions[-1]:
+            await run_agent(bot().clone(name=name), text, key=key, session=session_of(session))
+        await agent.ask("Publish?")
+        await agent.ask("Really?")
+        return ["".join(each["content"] for each in (await session_of(name).get_items())[::2]) for name in "st"]
+
+    assert execute(body, [True, True], lambda: versions.append(after)) == expected
+    assert ["session/add" in each for each in PROGRAM["warnings"]] == [True] * (change == "name and input")
+
+
+@pytest.mark.parametrize("limit", [None, 10])
+def test_a_renamed_agent_sees_only_what_came_before_its_turn(limit):
+    names, seen = ["bot"], []
+
+    class Watched(ScenarioModel):
+        async def get_response(self, **call):
+            seen.append(len(call["input"]))
+            return await super().get_response(**call)
+
+    async def body(agent):
+        session = TallystickSessions(agent.client).session("s")
+        session.session_settings = SessionSettings(limit=limit)
+        for text in "ab":
+            await run_agent(bot().clone(name=names[-1], model=Watched()), text, session=session)
+        await agent.ask("Publish?")
+
+    execute(body, [True], lambda: names.append("new"))
+    assert seen == [1, 3, 1, 3]
+
+
+def test_a_turn_that_unchanged_code_skips_is_not_taken_for_the_next():
+    @tallystick.step(name="finish_turn", once_per="key")
+    async def finish(key): ...
+
+    async def body(agent):
+        session = TallystickSessions(agent.client).session("s")
+        for key in "ab":
+            if not await finish.done(key):
+                await run_agent(bot(), "go on", key=key, session=session)
+                await finish(key)
+            await agent.ask(key)
+        return len(await session.get_items())
+
+    assert execute(body, [True, True]) == 4
+    assert not PROGRAM["warnings"]
+
+
+def test_turns_that_lose_their_races_give_no_warning():
+    async def body(agent):
+        session = TallystickSessions(agent.client).session("s")
+        for key in "ab":
+            await agent.first(turn=run_agent(bot(), "wait", key=key, session=session), late=agent.sleep(20))
+            await agent.ask(key)
+        return sum(each.get("role") == "user" for each in await session.get_items())
+
+    assert execute(body, [True, True]) == 2
+    assert not PROGRAM["warnings"]
+
+
+@pytest.mark.parametrize(("decision", "payments"), [("keep", 1), ("repeat", 2)])
+def test_a_session_shows_as_many_payments_as_were_made(monkeypatch, decision, payments):
+    monkeypatch.setitem(SCRIPTS, "go", [[("pay", 5)]])
+    names = ["bot"]
+
+    async def body(agent):
+        await run_agent(bot().clone(name=names[-1]), "go", session=TallystickSessions(agent.client).session("s"))
+        await agent.receive()
+
+    async def scenario(_cluster, client):
+        async with client.worker(replayed):
+            await has_status(run := await client.agent("ann").start(replayed), "waiting")
+            names.append("new")
+            await client.agent("ann").send("go on")
+            await is_held(run)
+            await run.resolve(decision)
+            await run.result(timeout_s=60)
+        items = await TallystickSessions(client).session("s").get_items()
+        assert sum(message(each).calls for each in items) == len(world.bank) == payments
+
+    PROGRAM["body"] = body
+    simulate(scenario)
