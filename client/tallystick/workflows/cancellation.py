@@ -261,19 +261,24 @@ class Cancellation:
         over, until_s = self._suspension.over, self._loop.time() + CANCELLED_TASKS_S
         while not over.done() and (tasks := self._code.cancelled_tasks()):
             if self._loop.time() >= until_s:
-                warning = (
+                self._warn(
                     f"workflow {self._stored.workflow} has stopped waiting for a cancelled task after "
                     f"{CANCELLED_TASKS_S:g} seconds, so its cleanup may be incomplete. Check what it has left, and "
                     "use asyncio.TaskGroup for tasks whose cleanup takes longer"
                 )
-                warn_once(warning)
-                self._scope.run.replay.notes.add_warning(digest_of(["cancelled task"]), warning)
                 return
             ended, _ = await asyncio.wait(tasks, timeout=_LOOK_AGAIN_S)
             for task in ended:
                 if not task.cancelled() and isinstance(error := task.exception(), Exception):
-                    text = "a cancelled task of run %s has ended with %s, too late to fail the run"
-                    logger.warning(text, self._stored.id, type(error).__name__)
+                    self._warn(
+                        f"a cancelled task of workflow {self._stored.workflow} has ended with {type(error).__name__}, "
+                        "so its cleanup may be incomplete. Check what it has left, and use asyncio.TaskGroup if such "
+                        "an error should fail the run"
+                    )
+
+    def _warn(self, warning: str) -> None:
+        warn_once(warning)
+        self._scope.run.replay.notes.add_warning(digest_of(warning), warning)
 
     @property
     def is_replaying(self) -> bool:

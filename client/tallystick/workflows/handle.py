@@ -148,7 +148,7 @@ class RunHandle(Generic[ResultT]):
 
         The run ends once the tasks that got the cancel have ended, such as those of an `asyncio.gather`. If they
         outlast its function, it keeps its worker for up to ten minutes, and then ends with a warning. Their errors
-        are only logged. Use `asyncio.TaskGroup` if a cleanup may take longer, or must be able to fail the run.
+        become warnings. Use `asyncio.TaskGroup` if a cleanup may take longer, or must be able to fail the run.
 
         Args:
             force: end the runs at once, without their workers. Nothing is cleaned up.

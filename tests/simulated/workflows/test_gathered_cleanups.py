@@ -97,10 +97,11 @@ async def test_a_task_that_does_not_end_is_left_with_a_warning(cluster, client, 
 
 
 @simulated()
-async def test_an_error_that_gather_drops_is_logged(cluster, client, caplog):
+async def test_an_error_that_gather_drops_leaves_a_warning(cluster, client):
     async with client.worker(trip):
-        await has_status(await client.agent("ann").start(trip, "plain", "error", timeout=1), "cancelled")
-    assert "has ended with LookupError" in caplog.text
+        await has_status(run := await client.agent("ann").start(trip, "plain", "error", timeout=1), "cancelled")
+        (warning,) = (await run.info()).warnings
+    assert "has ended with LookupError" in warning
 
 
 @simulated()
