@@ -15,6 +15,7 @@ from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from tallystick._util.task_cancels import cancels_of
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.loose_ends import LooseEnds
 from tallystick.runs.pitfalls import warn_once
@@ -203,7 +204,7 @@ class Contestant:
 
     async def before_work(self) -> None:
         """Hold back its first new step or write until the rivals have got the outcomes that are already there."""
-        if not (self._may_work or self.task.cancelling()):
+        if not (self._may_work or cancels_of(self.task)):
             await self.after_earlier_waits(math.inf)
             if self.is_stopped:
                 await self.scope.order.wait(math.inf)  # The cancel may be on its way through other tasks.
@@ -222,7 +223,7 @@ class Contestant:
             await asyncio.sleep(0)  # That task's callback decides the race.
         if self.is_stopped and key in self.calls:
             await self.scope.order.wait(math.inf)  # A `TaskGroup` takes some iterations to pass the cancel on.
-            if (task := asyncio.current_task()) and task.cancelling():
+            if (task := asyncio.current_task()) and cancels_of(task):
                 raise asyncio.CancelledError  # The step has caught it, which a replay could not repeat.
 
     async def _let_rivals_catch_up(self, seq: float) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from tallystick._inspection.stacks import is_from_signal_handler
+from tallystick._util.task_cancels import cancels_of
 from tallystick.errors import TallystickError
 from tallystick.runs.notes import Note
 
@@ -145,7 +146,7 @@ class Failures:
 
 def cancels_of_task() -> int:
     """Return how often the current task has been cancelled. A failed `TaskGroup` can leave a cancel in that count."""
-    return task.cancelling() if (task := asyncio.current_task()) else 0
+    return cancels_of(task) if (task := asyncio.current_task()) else 0
 
 
 def is_own_cancel(error: BaseException, cancels_before: int = 0) -> bool:

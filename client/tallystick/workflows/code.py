@@ -17,6 +17,7 @@ from tallystick._inspection import assumptions
 from tallystick._inspection.handlers import may_catch
 from tallystick._inspection.tasks import Survey, gather_around
 from tallystick._model.digests import digest_of
+from tallystick._util.task_cancels import cancels_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.forks import EndingForks
@@ -71,15 +72,15 @@ class Code:
 
     def cancel(self) -> None:
         """Give an async function the run's cancel."""
-        self._earlier_cancels = {task: task.cancelling() for task in self._run.tasks}
+        self._earlier_cancels = {task: cancels_of(task) for task in self._run.tasks}
         if self.future is not None:
             self.future.cancel()
 
     def cancelled_tasks(self) -> set[asyncio.Task[object]]:
         """Return the unfinished tasks that were cancelled within a race, or since the run's cancel."""
-        tasks = {task for task in self._run.tasks_in_races if task.cancelling()}
+        tasks = {task for task in self._run.tasks_in_races if cancels_of(task)}
         if (earlier := self._earlier_cancels) is not None:
-            tasks.update(task for task in self._run.tasks if task.cancelling() > earlier.get(task, 0))
+            tasks.update(task for task in self._run.tasks if cancels_of(task) > earlier.get(task, 0))
         return {task for task in tasks if not task.done()}
 
     def count_call(self, change: int) -> None:

@@ -1,5 +1,6 @@
 """Cancelled turns. Without a stream, Pydantic AI runs tools in other tasks, which get the cancel after its hooks."""
 
+import asyncio
 from functools import partial
 
 import pytest
@@ -10,7 +11,7 @@ import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.late_results import check_late_result
-from tests.integrations.loop_checks import PROGRAM, execute, replayed
+from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status
@@ -82,3 +83,34 @@ def test_a_reply_is_saved_whole_with_its_thinking():
         return sorted(part.tool_call_id for each in results for part in each.parts)
 
     assert execute(body) == ["pay", "refund"]
+
+
+@pytest.mark.parametrize("is_saved", [False, True])
+@pytest.mark.parametrize("shape", ["main", "gather", "group", "cancelled race", "loser"])
+def test_a_cleanup_can_run_an_agent(shape, is_saved):
+    async def booking(agent):
+        try:
+            await agent.sleep(1000, key="trip")
+        finally:
+            await (turn(agent, "twice") if is_saved else test_durable.bot().run("twice"))
+            await pay_in_step(7)
+
+    async def body(agent):
+        if shape == "main":
+            await booking(agent)
+        elif shape == "gather":
+            await asyncio.gather(agent.sleep(1000), booking(agent))
+        elif shape == "group":
+            async with asyncio.TaskGroup() as group:
+                group.create_task(booking(agent))
+        else:
+            await agent.first(work=booking(agent), late=agent.sleep(5 if shape == "loser" else 500))
+
+    async def scenario(_cluster, client):
+        async with client.worker(replayed):
+            run = await client.agent("ann").start(replayed, timeout=None if shape == "loser" else 5)
+            await has_status(run, "done" if shape == "loser" else "cancelled")
+            assert ([*world.bank.values()], (await run.info()).warnings) == ([3, 4, 7], ())
+
+    PROGRAM["body"] = body
+    simulate(scenario)

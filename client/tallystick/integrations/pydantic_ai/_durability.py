@@ -40,6 +40,7 @@ from pydantic_ai.usage import RunUsage
 
 from tallystick._model.json import JSON
 from tallystick._util.shield import shield
+from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import TallystickError
 from tallystick.integrations import _loops
 from tallystick.integrations._late_results import ToolThreads, as_job
@@ -203,6 +204,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         if self.in_durable_context:
             toolset.apply(check)
             _CALLER.set(asyncio.current_task())  # `wrap_run` gets a task of its own.
+            clear_cancels()  # In a cleanup, Pydantic AI would raise the cancel again, which the code has already got.
         return super().get_wrapper_toolset(toolset)
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> AgentRunResult[Any]:
