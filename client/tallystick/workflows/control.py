@@ -10,7 +10,9 @@ from weakref import WeakSet
 
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
+from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
+from tallystick.runs.candidates import is_of_program
 from tallystick.runs.contestants import contestants_of
 from tallystick.runs.identity import LIMIT
 from tallystick.runs.races import FIRST
@@ -134,6 +136,8 @@ class WorkflowControl:
 
     async def attempt(self, call: Call, scope: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
         self.late_spending.admit(scope, call.label)
+        if (self._cancellation.is_delivered or call.has_lost) and is_of_program(scope, call.label):
+            clear_cancels()  # A library in this step, such as Pydantic AI, would raise the cancel again.
         self._output.begin_attempt(scope, int(call.found is not None))
         is_parallel = asyncio.current_task() is not self._code.main  # `Code` guards the function's own task.
         try:

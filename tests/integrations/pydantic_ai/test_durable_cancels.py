@@ -4,7 +4,7 @@ import asyncio
 from functools import partial
 
 import pytest
-from pydantic_ai import ModelResponse, TextPart, ThinkingPart, ToolCallPart
+from pydantic_ai import Agent, ModelResponse, TextPart, ThinkingPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
 import tallystick
@@ -85,14 +85,26 @@ def test_a_reply_is_saved_whole_with_its_thinking():
     assert execute(body) == ["pay", "refund"]
 
 
-@pytest.mark.parametrize("is_saved", [False, True])
+@tallystick.step
+async def plain_turn():
+    async def pay(amount: int) -> str:
+        world.bank[str(amount)] = amount
+        return "paid"
+
+    await Agent(FunctionModel(test_durable.respond), tools=[pay]).run("twice")
+
+
+@pytest.mark.parametrize("kind", ["durable", "saved", "in a step"])
 @pytest.mark.parametrize("shape", ["main", "gather", "group", "cancelled race", "loser"])
-def test_a_cleanup_can_run_an_agent(shape, is_saved):
+def test_a_cleanup_can_run_an_agent(shape, kind):
     async def booking(agent):
         try:
             await agent.sleep(1000, key="trip")
         finally:
-            await (turn(agent, "twice") if is_saved else test_durable.bot().run("twice"))
+            if kind == "in a step":
+                await plain_turn()
+            else:
+                await (turn(agent, "twice") if kind == "saved" else test_durable.bot().run("twice"))
             await pay_in_step(7)
 
     async def body(agent):
