@@ -55,7 +55,7 @@ async def trip(agent, shape, cleanup="step"):
         case "loser":
             await agent.first(slow=gathered(), fast=agent.sleep(5, key="rival"))
         case "background":
-            await asyncio.shield(gathered())
+            await asyncio.wait([asyncio.create_task(gathered())])
 
 
 async def check_released(run, status):
