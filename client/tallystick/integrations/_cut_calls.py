@@ -16,7 +16,6 @@ from tallystick.integrations._uncounted_calls import has_model_budget
 from tallystick.runs.current import CURRENT
 from tallystick.runs.log import BEGIN_AFTER_S
 from tallystick.runs.notes import BEGUN
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import Execution, execution_of
 
@@ -59,8 +58,7 @@ class PartialUsage:
             options.report(self.model, self.input_tokens, self.output_tokens, is_cut=True)
         except Invalid:  # It must not replace the call's own error.
             if execution.budgeted:
-                warn_once(_UNCOUNTED)
-                execution.run.replay.notes.add_warning(digest_of(["cut call"]), _UNCOUNTED)
+                execution.run.replay.notes.warn(_UNCOUNTED, digest_of(["cut call"]))
             return False
         return True
 

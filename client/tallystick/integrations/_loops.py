@@ -336,8 +336,8 @@ class Loop:
     def warn_of_loss(self, before: str) -> None:
         """Give the run a warning of something that can't reach the conversation."""
         scope = self.scope or _scope()
-        warn_once(text := f"agent {self.name!r} was cut off before {before}, so the model lacks it and may ask again")
-        scope.run.replay.notes.add_warning(digest_of(["loss", scope.id, self.id]), text)
+        text = f"agent {self.name!r} was cut off before {before}, so the model lacks it and may ask again"
+        scope.run.replay.notes.warn(text, digest_of(["loss", scope.id, self.id]))
 
     async def reject(self, error: Exception, has_failed: Callable[[Any], bool] = lambda _result: False) -> None:
         """Let a retry repeat the tool calls of the last reply that have failed, or that reply if it has led to none."""

@@ -11,7 +11,6 @@ from tallystick._model.question_names import id_in_workflow
 from tallystick.errors import Invalid, NotFound
 from tallystick.runs.identity import ASK, ONCE
 from tallystick.runs.notes import BEGUN
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.workflows.execution import Execution
 
@@ -75,8 +74,8 @@ class MissedAnswers:
     def check_end(self, scope: Scope, caller: str) -> None:
         """Warn if a tool or task has returned without a due answer. It may have had an effect without a key."""
         if self._due.pop(scope.id, None):
-            warn_once(text := f"{caller} has ended without the answer that it waited for. Check if it has ignored a no")
-            self._notes.add_warning(digest_of([ASK, scope.id]), text)
+            text = f"{caller} has ended without the answer that it waited for. Check if it has ignored a no"
+            self._notes.warn(text, digest_of([ASK, scope.id]))
 
     def lacks_interrupt(self, task: str) -> bool:
         """Return whether a task has yet to raise an answered interrupt again."""
@@ -93,8 +92,8 @@ class MissedAnswers:
             notes.withdraw(filter(None, [notes.get(BEGUN, digest_of(["missed", action.name]))]))
         elif not notes.get(BEGUN, key := digest_of([ASK, action.name])):
             if due.pop(replaced := next(iter(due), ""), None):  # It may only have another text.
-                warn_once(text := f"{caller} asks another question than before. Check if it has ignored a no")
-                notes.add_warning(key, text)
+                text = f"{caller} asks another question than before. Check if it has ignored a no"
+                notes.warn(text, key)
             value = {
                 "asked_in": self._step.id,
                 "owner": owner.id,

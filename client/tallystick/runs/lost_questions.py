@@ -10,7 +10,6 @@ from tallystick._model.json import JSON
 from tallystick.errors import Invalid, NotFound
 from tallystick.runs.identity import ASK, ONCE
 from tallystick.runs.notes import ASKED, Note
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Action, Scope, outside_runs
 
 
@@ -33,8 +32,8 @@ async def call_with_answers(step: Scope, label: str, function: Callable[[], Awai
         if is_refused:  # This lasts, since the step may catch the error.
             raise Invalid(f"{problem}. Deploy the earlier code and retry the run, or start a new run")
         if skipped and may_warn:
-            warn_once(warning := f"{problem}. Check the effects of agent {step.run.agent[1]}")
-            replay.notes.add_warning(skipped[0].key, warning)
+            warning = f"{problem}. Check the effects of agent {step.run.agent[1]}"
+            replay.notes.warn(warning, skipped[0].key)
             replay.notes.withdraw(skipped)
 
     def on_call(action: Action) -> None:

@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 from tallystick._model.digests import digest_of
 from tallystick.runs.identity import NOTE, call_name, call_parts
 from tallystick.runs.log import EarlierStep, RunLog, returning
+from tallystick.runs.pitfalls import warn_once
 
 FAILURE: Final = "failure"
 WAIT: Final = "wait"
@@ -148,8 +149,13 @@ class Notes:
         """Add a note that withdraws the earlier one with its key, and `others` too."""
         self.add(kind, key, {**value, "names": self.drop(filter(None, [self.get(kind, key), *others]))})
 
+    def warn(self, warning: str, key: str = "") -> None:
+        """Give the run a warning, and log it once in this process. The default key is the digest of the text."""
+        warn_once(warning)
+        self.add_warning(key or digest_of(warning), warning)
+
     def add_warning(self, key: str, warning: str) -> None:
-        """Add one of the run's warnings, unless it has one for this key."""
+        """Give the run a warning that the caller logs, unless the run has one for this key."""
         if self.get(DIVERGED, key) is None:
             self.add(DIVERGED, key, {"new": "", "warning": warning})
 

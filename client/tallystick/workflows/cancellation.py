@@ -84,6 +84,7 @@ class Cancellation:
         self._is_replaying = stored.has_run_before
         """The code has made no new call yet, so it may have kept results before it."""
         self._stored, self._scope, self._code, self._suspension = stored, scope, code, suspension
+        self._notes = scope.run.replay.notes
         self._loop = asyncio.get_running_loop()
         self._earlier: Note | None = None
         self._last_kept = ""
@@ -117,8 +118,8 @@ class Cancellation:
         """Call this when the code has started. `last_kept` is the name of its newest kept result, or ""."""
         self._last_kept, self._returned_s = last_kept, self._loop.time()
         if self.is_wanted:
-            notes, counts = self._scope.run.replay.notes, range(self._retries, -1, -1)
-            noted = (each for each in counts if notes.get(CANCELLED, digest_of([_PLACE, "", each])))
+            counts = range(self._retries, -1, -1)
+            noted = (each for each in counts if self._notes.get(CANCELLED, digest_of([_PLACE, "", each])))
             self._retries = next(noted, self._retries)
             self._earlier = self._note(_PLACE)
             if self._earlier is not None:
@@ -180,7 +181,7 @@ class Cancellation:
 
     async def admit(self, call: Call) -> None:
         """Raise the cancel in a call, unless the code got its stored outcome before the cancel or in spite of it."""
-        if self._stored.has_run_before and (own := self._scope.run.replay.notes.get(CANCELLED, _own_key(call))):
+        if self._stored.has_run_before and (own := self._notes.get(CANCELLED, _own_key(call))):
             await self._scope.order.wait(own.seq)
             raise self._raised_by(call, asyncio.CancelledError(), own)
         if not call.has_outcome or self.came_before(call):
@@ -261,24 +262,20 @@ class Cancellation:
         over, until_s = self._suspension.over, self._loop.time() + CANCELLED_TASKS_S
         while not over.done() and (tasks := self._code.cancelled_tasks()):
             if self._loop.time() >= until_s:
-                self._warn(
+                self._notes.warn(
                     f"workflow {self._stored.workflow} has stopped waiting for a cancelled task after "
                     f"{CANCELLED_TASKS_S:g} seconds, so its cleanup may be incomplete. Check what it has left, and "
                     "use asyncio.TaskGroup for tasks whose cleanup takes longer"
                 )
                 return
-            ended, _ = await asyncio.wait(tasks, timeout=_LOOK_AGAIN_S)
+            ended, _ = await asyncio.wait(tasks, timeout=_LOOK_AGAIN_S)  # No event says that a cancel was undone.
             for task in ended:
                 if not task.cancelled() and isinstance(error := task.exception(), Exception):
-                    self._warn(
+                    self._notes.warn(
                         f"a cancelled task of workflow {self._stored.workflow} has ended with {type(error).__name__}, "
                         "so its cleanup may be incomplete. Check what it has left, and use asyncio.TaskGroup if such "
                         "an error should fail the run"
                     )
-
-    def _warn(self, warning: str) -> None:
-        warn_once(warning)
-        self._scope.run.replay.notes.add_warning(digest_of(warning), warning)
 
     @property
     def is_replaying(self) -> bool:
@@ -287,7 +284,7 @@ class Cancellation:
 
     def may_first_reach(self, call: Call) -> bool:
         """Return whether no execution has got the cancel yet, and none has got past this call without an outcome."""
-        is_passed = self._note(_LEFT, call.key) or self._scope.run.replay.notes.get(CANCELLED, _own_key(call))
+        is_passed = self._note(_LEFT, call.key) or self._notes.get(CANCELLED, _own_key(call))
         return self._is_pending and not (self._earlier or is_passed)
 
     def came_before(self, call: Call) -> bool:
@@ -345,7 +342,7 @@ class Cancellation:
         is_cancelled = cancels_of_task() > self._open.get(call.key, 0)
         is_over = call.key in self._reached or self._suspension.over.done()
         if not (is_cancelled or is_over or call.has_lost or call.caller.scope.inside):
-            self._raised_by(call, error, self._scope.run.replay.notes.add(CANCELLED, _own_key(call), {}))
+            self._raised_by(call, error, self._notes.add(CANCELLED, _own_key(call), {}))
 
     def as_raised(self, error: BaseException) -> BaseException:
         """Return the error that has ended the code as its step raised it, since tasks replace a `CancelledError`."""
@@ -517,12 +514,12 @@ class Cancellation:
         self._add_note(_PLACE, open=keys, returned=self._returned, position=position, places=self._code.places())
 
     def _note(self, what: str, key: str = "") -> Note | None:
-        return self._scope.run.replay.notes.get(CANCELLED, self._note_key(what, key))
+        return self._notes.get(CANCELLED, self._note_key(what, key))
 
     def _add_note(self, what: str, key: str = "", **value: object) -> None:
         """The note is stored before anything that the code does afterwards."""
         if self._note(what, key) is None:
-            self._scope.run.replay.notes.add(CANCELLED, self._note_key(what, key), value)
+            self._notes.add(CANCELLED, self._note_key(what, key), value)
 
     def _note_key(self, what: str, key: str) -> str:
         return digest_of([what, key, self._retries])

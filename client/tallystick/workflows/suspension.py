@@ -481,8 +481,7 @@ class Suspension:
             "replace it with a tallystick.Limit. Put slow work into steps, use agent.sleep for timers, and use "
             "asyncio.TaskGroup around long waits"
         )
-        warn_once(warning)
-        self._notes.add_warning(digest_of(["long wait"]), warning)
+        self._notes.warn(warning, digest_of(["long wait"]))
         with suppress(TallystickError, Suspended):  # The run's next write tries again.
             await self._notes.write()
 

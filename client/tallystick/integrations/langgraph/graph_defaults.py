@@ -13,13 +13,11 @@ from typing import Any, TypeAlias
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.pregel import Pregel
 
-from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._loop_defaults import changed_defaults, defaults_of
 from tallystick.integrations.langgraph.graph_approvals import is_asked_per_call
 from tallystick.integrations.langgraph.interrupts import tools_in
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.questions import Question, check_answer
 from tallystick.runs.scope import Scope
 
@@ -74,8 +72,7 @@ class GraphDefaults(BaseCallbackHandler):
                 f"the default of {name!r} in tool/{tool} has changed since its approval was asked for, and the call "
                 "got the new value. Check its effect"
             )
-            warn_once(warning)
-            self._run.loop.call_soon_threadsafe(self._run.replay.notes.add_warning, digest_of(warning), warning)
+            self._run.loop.call_soon_threadsafe(self._run.replay.notes.warn, warning)
 
     def _missing(self, path: str, given: Mapping[str, object]) -> dict[str, JSON]:
         omitted = {name: value for name, value in self.asked.get(path, {}).items() if name not in given}

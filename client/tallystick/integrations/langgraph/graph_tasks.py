@@ -292,8 +292,7 @@ class GraphTasks(BaseCallbackHandler):
             self._continued[run_id] = ns
             written = self._written[ns, found.checkpoint["id"]] = {each[1] for each in found.pending_writes or ()}
             if _REPEATS_TASKS and written - NO_OUTPUT:
-                warn_once(_REPEATED)
-                self._on_loop(partial(self._run.replay.notes.add_warning, digest_of(["repeated tasks"]), _REPEATED))
+                self._on_loop(partial(self._run.replay.notes.warn, _REPEATED, digest_of(["repeated tasks"])))
 
     def without_rival_edges(self, ns: str, checkpoint_id: str, writes: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
         """Keep the result of a task, but no edge that would split a subagent's loop when the run is retried."""

@@ -683,8 +683,8 @@ class _Turn:
                 "message again in a new run"
             )
         for node in sorted(skipped.nodes):
-            warn_once(warning := f"{node} was added after the model had asked for tools, so those calls skip it")
-            self._scope.run.replay.notes.add_warning(digest_of(["skipped", node]), warning)
+            warning = f"{node} was added after the model had asked for tools, so those calls skip it"
+            self._scope.run.replay.notes.warn(warning, digest_of(["skipped", node]))
 
     def _was_retried_after(self, refusal: JSON) -> bool:
         """Note a refusal, and return whether the run has been retried since it first occurred."""

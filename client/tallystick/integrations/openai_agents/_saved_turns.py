@@ -1,7 +1,10 @@
-"""Recognise a turn that its session has got before a deploy changed the agent's name or the key.
+"""Keep a deploy that renames an agent, or changes its key, from saving a turn to the session twice.
 
-A new turn stands in for a saved one with the same session, input and context, unless the code asks for that one too.
-This may show only later in the replay. In that case the new turn was added in front, and the session gets it then.
+After such a deploy, the replay doesn't find the turn's steps and runs it again. If the run has already saved a turn
+with the same session, input and context, the new turn stands in for that one and isn't saved.
+
+The replay may later ask for the saved turn after all. The deploy has then added an equal turn in front of it, so the
+session gets the new turn at that point.
 """
 
 from __future__ import annotations
@@ -35,14 +38,21 @@ class SavedTurns:
         return self._loop.has_begun("session/add", None) or self._loop.has_begun("session/read", "part 1")
 
     async def read(self, place: str | int, present: object) -> object:
-        """Return what the saved turn has read, so that the model doesn't see that turn. Otherwise return `present`."""
+        """Return the history for the model. `present` is what the session holds now.
+
+        If the session already has this turn, the model gets the history that the saved turn began with.
+        """
         if self._loop.has_begun("session/read", place) or not (found := await self._find()):
             return present
         earlier = await self._result(first_call_name("session/read", place, self._scope.inside, found[1]))
         return present if earlier is None else earlier
 
     async def stand_in(self, store: Callable[[], Awaitable[None]] | None) -> bool:
-        """Return whether the session has this turn. A finished turn passes `store`, in case that proves wrong."""
+        """Return whether the session already has this turn.
+
+        Args:
+            store: saves this turn if the replay later asks for the saved one too. It is None for an unfinished turn.
+        """
         if (found := await self._find()) and store:
             saved, notes = found[0], self._scope.run.replay.notes
             self._scope.record_call(saved.name)
@@ -51,7 +61,7 @@ class SavedTurns:
         return found is not None
 
     async def store_stand_in(self) -> None:
-        """Save the turn that was taken for this one, if there is any."""
+        """Save any new turn that has stood in for this one, since the code turns out to have both."""
         name = first_call_name("session/add", None, self._scope.inside, self._loop.id)
         if store := self._scope.stand_ins.get(name):
             await store()
