@@ -217,7 +217,8 @@ class Reader:
                 await self.command(sys.executable, name, within_s=PYTEST_S)
             case ["pytest", name]:
                 assert (self._folder / name).exists(), f"no block of the page is {name}"
-                await self.command(sys.executable, "-m", "pytest", "-p", "no:cacheprovider", name, within_s=PYTEST_S)
+                options = ("-p", "no:cacheprovider", "-o", f"faulthandler_timeout={PYTEST_S / 2}", name)
+                await self.command(sys.executable, "-m", "pytest", *options, within_s=PYTEST_S)
             case ["pytest", "-n", count, folder] if folder.startswith("examples/"):
                 options = ("-p", "no:cacheprovider", "-n", count, str(ROOT / folder))
                 await self.command(sys.executable, "-m", "pytest", *options, within_s=EXAMPLE_TESTS_S)
@@ -240,9 +241,15 @@ class Reader:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
         )
+        out = bytearray()
         try:
             async with asyncio.timeout(within_s):
-                out, _ = await process.communicate()
+                while chunk := await process.stdout.read(65536):
+                    out += chunk
+                await process.wait()
+        except TimeoutError as error:
+            error.add_note(f"{' '.join(words)} had printed:\n{out.decode(errors='replace')}")
+            raise
         finally:
             if process.returncode is None:
                 process.kill()
