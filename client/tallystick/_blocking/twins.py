@@ -3911,6 +3911,7 @@ class SyncRunHandle(Generic[ResultT]):
         Steps that the run has undone still count as done, so this logs a warning if an effect followed that error.
         A step that has finished in a `finally` or `except` block keeps its result too, so the same call isn't made
         again when the retry leaves that block. If setup and cleanup must both happen again, start a new run.
+        If a deploy has changed that call's arguments, even a strict run can repeat it, unless it has `identified_by`.
 
         Raises:
             Conflict: `RUN_CONFLICT`, the run has not failed.

@@ -54,7 +54,10 @@ _USE_STRICT: Final = (
     "Use a workflow with strict=True to stop it before such a call, or say with identified_by which arguments identify "
     "a step"
 )
-_NOT_HELD: Final = "A strict run isn't held in its cleanup after being cancelled, or in a retry, so check that effect"
+_NOT_HELD: Final = (
+    "A strict run isn't held for a changed call in the cleanup after a cancel, or after an error that it retries. "
+    "Check that effect, and give the steps of a cleanup identified_by"
+)
 _TWICE: Final = "If another call has taken its place, that effect has happened twice"
 _NO_CLEANUP: Final = "The cancel has stopped its replay before that call, so check whether a cleanup was skipped"
 _KEEP_NAMES: Final = "Keep the names that you give to agent.step while runs are open"

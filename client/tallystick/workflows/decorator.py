@@ -256,7 +256,8 @@ def workflow(
         max_recoveries: A run fails with `WorkersLost` if it loses more workers than this without completing a step.
         strict: If true, a replay that would repeat an effect with other arguments is held until `RunHandle.resolve`,
             and a run with an argument that doesn't fit its annotation fails before its code begins. By default, both
-            only get a warning.
+            only get a warning. A changed call in the cleanup after a cancel, or after an error that is retried, may
+            get only a warning even then, so give the steps of a cleanup `identified_by`.
         budget: Amounts for up to 32 figures of `tallystick.usage`, such as `{"dollars": 5}`. Once a run and its
             descendants have used one of them up, they are all cancelled. Steps that are in progress can use more.
             An open run that began without a budget gets this one when a worker that could execute it takes the run or

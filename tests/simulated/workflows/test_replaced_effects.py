@@ -147,6 +147,38 @@ async def test_a_retry_after_a_handler_wrote_is_held_only_if_its_way_has_changed
     assert await client.agent("a").get_state() == {"status": "failed" if is_changed else "done"}
 
 
+@pytest.mark.parametrize("refund", [pay, identified], ids=["plain", "identified"])
+@pytest.mark.parametrize("end", ["cancel", "error"])
+@simulated()
+async def test_a_changed_cleanup_is_repeated_with_a_warning_unless_it_is_identified(cluster, client, end, refund):
+    async def body(agent):
+        try:
+            if end == "cancel":
+                await agent.sleep(3600)
+            elif code.prompt == "old":
+                raise ConnectionError
+        finally:
+            await refund(7, code.prompt)
+            if end == "cancel":
+                await agent.receive()
+
+    code.body = body
+    async with client.worker(deployed, strict=True):
+        run = await client.agent("a").start(deployed)
+        if end == "cancel":
+            await has_status(run, "waiting")
+            await run.cancel()
+        await has_status(run, "waiting" if end == "cancel" else "failed")
+        assert len(bank) == 1
+        code.prompt = "new"
+        if end == "error":
+            await run.retry()
+        await client.agent("a").send("end")
+        await has_status(run, "cancelled" if end == "cancel" else "done")
+    advised = ["give the steps of a cleanup identified_by" in each for each in (await run.info()).warnings]
+    assert (len(bank), advised) == ((1, []) if refund is identified else (2, [True]))
+
+
 @simulated()
 async def test_the_check_has_the_current_run_and_says_where_code_fails(cluster, client):
     await waiting(client, lambda _: think(tallystick.current_run().agent.name))
