@@ -1,5 +1,7 @@
 """What a session holds if a deploy changes a turn that it has already got."""
 
+import asyncio
+
 import pytest
 from agents import SessionSettings
 
@@ -10,6 +12,7 @@ from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.openai_agents.test_durable import ScenarioModel, bot, message
 from tests.simulated.workflows.harness import has_status
 from tests.simulated.workflows.test_deploys import is_held
+from tests.wait import until
 
 pytestmark = pytest.mark.slow
 
@@ -131,4 +134,49 @@ def test_a_session_shows_as_many_payments_as_were_made(monkeypatch, decision, pa
         assert sum(message(each).calls for each in items) == len(world.bank) == payments
 
     PROGRAM["body"] = body
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("name", "turns"), [("bot", 1), ("new", 2)])
+def test_a_plain_run_warns_if_a_renamed_agent_saves_its_turn_again(caplog, name, turns):
+    names, session = ["bot"], ListSession("s")
+
+    async def body(_agent):
+        await run_agent(bot().clone(name=names[-1]), "a", session=session)
+        if len(names) == 1:
+            raise ConnectionError
+
+    async def scenario(_cluster, client):
+        with pytest.raises(ConnectionError):
+            await client.agent("ann").run(body)
+        names.append(name)
+        await client.agent("ann").run(body)
+
+    simulate(scenario)
+    assert len(session.items) == 2 * turns
+    assert ("without asking for its stored call of session/add" in caplog.text) == (turns == 2)
+
+
+def test_a_write_that_a_kill_has_interrupted_is_not_repeated_without_a_warning():
+    names = ["bot"]
+
+    class Stuck(ListSession):
+        async def add_items(self, items):
+            await super().add_items(items)
+            if len(names) == 1:
+                await asyncio.Event().wait()
+
+    async def body(_agent):
+        await run_agent(bot().clone(name=names[-1]), "a", session=session)
+
+    async def scenario(_cluster, client):
+        async with client.worker(replayed, grace_s=0):
+            run = await client.agent("ann").start(replayed)
+            await until(lambda: session.items)
+        names.append("new")
+        async with client.worker(replayed):
+            await run.result(timeout_s=60)
+        assert ["session/" in each for each in (await run.info()).warnings] == [True]
+
+    session, PROGRAM["body"] = Stuck("s"), body
     simulate(scenario)

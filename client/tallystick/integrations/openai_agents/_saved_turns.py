@@ -73,6 +73,8 @@ class SavedTurns:
 
     async def _find(self) -> tuple[StoredCall, JSON] | None:
         """Return the step that has saved an equal turn, and the id of its loop."""
+        if not self._scope.run.workflow:  # Even unchanged code may skip a turn in a plain run, so that only warns.
+            return None
         for each in await self._unasked():
             if each.origin.identity.endswith(self._loop.input_digest):
                 receipt = await self._result(each.name)
@@ -83,7 +85,7 @@ class SavedTurns:
     async def _unasked(self) -> list[StoredCall]:
         """Return the stored writes to sessions that unchanged code would still ask for."""
         scope, replay = self._scope, self._scope.run.replay
-        if not (scope.run.workflow and replay.stored.may_have_unasked(scope, "session/add")):
+        if not replay.stored.may_have_unasked(scope, "session/add"):
             return []
         if replay.divergence.lost_tasks:  # The replay skips their turns.
             return []

@@ -18,7 +18,7 @@ from tallystick.integrations.openai_agents._saved_turns import SavedTurns
 from tallystick.integrations.openai_agents._sessions import TallystickSession
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
-from tallystick.runs.scope import outside_runs
+from tallystick.runs.scope import CURRENT, outside_runs
 from tallystick.workflows.current_run import current_run
 
 _ALL: Final = 2**31 - 1
@@ -114,6 +114,8 @@ class TurnSession:
         key = digest_of([scope.run.effect_seed, scope.id, self._loop.id, part]) if scope and scope.run.workflow else ""
 
         async def add() -> JSON:
+            if step := CURRENT.get():  # After a kill, changed code must see that the session may have this turn.
+                await step.run.replay.log.store_begin(step.inside)
             if isinstance(session, TallystickSession) and (run := current_run()):
                 await session.add_items(items, idempotency_key=key or run.effect_key)
             else:
