@@ -76,7 +76,7 @@ def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None
 
     Raises:
         Invalid: a figure is not a finite number, or there are more than 32.
-        QuotaExceeded: the step keeps reporting a budgeted figure after ten reports since the budget ran out. The
+        QuotaExceeded: the code keeps reporting a budgeted figure after ten reports since the budget ran out. The
             figures still count. Don't catch this error, since nothing else stops a loop inside a step.
     """
     if isinstance(reported, int | float | Decimal | str):

@@ -21,7 +21,7 @@ _REPORTS: Final = 10
 
 @dataclass
 class _Attempt:
-    """One attempt at a step, or at a part of a graph.
+    """One attempt at a step or at a part of a graph. The code outside steps counts as one, with an empty label.
 
     Attributes:
         is_uncounted: it began after the budget ran out, and hasn't reported anything yet.
@@ -52,12 +52,13 @@ class LateSpending:
 
     def report(self, scope: Scope, figures: Mapping[str, float]) -> None:
         """Count a report, and raise `QuotaExceeded` in an attempt that keeps reporting when none are left."""
-        if not (self._output.is_over_budget and scope.inside):
+        if not self._output.is_over_budget:
             return
         paid = {name for name in self._stored.budgeted if figures.get(name)}
         with self._lock:
             attempt = self._attempts.setdefault(scope.inside, _Attempt(function_in(scope.inside) or scope.inside))
-            is_repeated = bool(paid & attempt.figures)
+            # Outside steps, `admit` isn't called, so the first report of an execution must count as well.
+            is_repeated = bool(paid & attempt.figures if scope.inside or attempt.figures else paid)
             attempt.figures = paid if is_repeated else paid | attempt.figures
             if not (is_repeated or attempt.is_uncounted):
                 return
@@ -77,8 +78,9 @@ class LateSpending:
         self._delays.note_late_spendings(label, self._counts[label])
 
     def _refusal(self, label: str) -> QuotaExceeded:
+        reporter = f"step {label}" if label else "code outside steps"
         return QuotaExceeded(
-            f"step {label} has reported usage {self._count(label)} times since the budget of run "
+            f"{reporter} has reported usage {self._count(label)} times since the budget of run "
             f"{self._stored.id!r} ran out. If your code catches the cancel, raise it again",
             reason=Reason.RUN_QUOTA,
             metadata={"limit": str(_REPORTS), "field": "budget"},

@@ -535,3 +535,30 @@ async def test_a_run_does_not_end_before_a_parallel_step_has_stored_its_paid_res
             await has_status(await agent.start(hasty_buyer, how), "cancelled")
             assert await (await agent.start(hasty_buyer, how)).result(timeout_s=60) == "book"
     assert happened == ["bought"] * 10
+
+
+@tallystick.workflow(budget={"dollars": 20})
+async def reporting_outside_steps(agent, late_calls, pause_s):
+    async def spend(text):
+        await note(text)
+        tallystick.usage(dollars=1)
+        await agent.sleep(pause_s)
+
+    try:
+        while True:
+            await spend("early")
+    except asyncio.CancelledError:
+        for _ in range(late_calls):
+            await spend("late")
+        raise
+
+
+@pytest.mark.parametrize("pause_s", [0.5, 3600], ids=["in one execution", "with replays"])
+@pytest.mark.parametrize(("late_calls", "error"), [(8, tallystick.RunCancelled), (40, tallystick.QuotaExceeded)])
+@simulated()
+async def test_usage_outside_steps_is_bounded_after_the_budget(cluster, client, late_calls, error, pause_s):
+    async with client.worker(reporting_outside_steps):
+        run = await client.agent("a").start(reporting_outside_steps, late_calls, pause_s)
+        with pytest.raises(error, match="ran out"):
+            await run.result()
+    assert happened.count("late") == min(late_calls, 11)
