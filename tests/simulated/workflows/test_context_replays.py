@@ -390,5 +390,5 @@ async def test_a_cancelled_strict_run_is_not_told_to_be_strict(cluster, client):
         await run.resolve("repeat")
         await has_status(run, "cancelled")
         warnings = str((await run.info()).warnings)
-    assert "being cancelled" in warnings
+    assert "in the cleanup after a cancel" in warnings
     assert "strict=True" not in warnings
