@@ -135,12 +135,16 @@ async def check_replaced_steps(scope: Scope, name: str, *, has_key: bool) -> Non
     note_passed(scope, steps)
 
 
-def note_passed(scope: Scope, steps: list[StoredCall]) -> None:
-    """Let the run warn at its end if it has still not asked for one of these steps."""
+def note_passed(scope: Scope, steps: list[StoredCall], *, are_due: bool = False) -> None:
+    """Let the run warn at its end if it has still not asked for one of these steps.
+
+    Args:
+        are_due: the caller knows that no answer of `done()` has made the code skip them.
+    """
     notes = scope.run.replay.notes
     for each in steps[:CANDIDATES]:
         if not (may_have_handled_error(scope, each) or notes.get(PASSED, each.id)):
-            notes.add(PASSED, each.id, {"step": each.name})
+            notes.add(PASSED, each.id, {"step": each.name, "is_due": are_due and each.origin.is_skippable})
 
 
 def may_have_handled_error(scope: Scope, step: StoredCall) -> bool:

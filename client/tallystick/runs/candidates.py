@@ -121,8 +121,9 @@ class Candidates:
 
     async def passed_by_loops(self, scope: Scope) -> list[StoredCall]:
         """Return the steps that were unasked when a framework's loop began, and have stayed so."""
-        steps = filter(None, [self._stored.get(note.value["step"]) for note in self._notes.of_kind(PASSED)])
-        return [each for each in steps if each.id not in scope.asked and self._is_open(each)]
+        is_due = {note.value["step"]: note.value.get("is_due") for note in self._notes.of_kind(PASSED)}
+        steps = filter(None, map(self._stored.get, is_due))
+        return [each for each in steps if each.id not in scope.asked and (is_due[each.name] or self._is_open(each))]
 
     async def _outside_asked_steps(self, calls: list[StoredCall], scope: Scope) -> list[StoredCall]:
         inner = await self._stored.inside_asked_steps(calls, scope)

@@ -101,6 +101,45 @@ def test_a_turn_that_unchanged_code_skips_is_not_taken_for_the_next():
     assert not PROGRAM["warnings"]
 
 
+@pytest.mark.parametrize("text", ["go on", "continue"])
+def test_a_renamed_agent_behind_done_saves_each_turn_once_or_warns(text):
+    versions = [("bot", "go on")]
+
+    @tallystick.step(name="publish_turn", once_per="key")
+    async def publish(key): ...
+
+    async def body(agent):
+        session, (name, prompt) = TallystickSessions(agent.client).session("s"), versions[-1]
+        for key in "ab":
+            if not await publish.done(key):
+                await run_agent(bot().clone(name=name), prompt, key=key, session=session)
+                await agent.ask(key)
+                await publish(key)
+        return len(await session.get_items()) // 2
+
+    turns = execute(body, [True, True], lambda: versions.append(("new", text)))
+    assert (turns, len(PROGRAM["warnings"])) == ((2, 0) if text == "go on" else (3, 1))
+
+
+@pytest.mark.parametrize(("name", "turns"), [("bot", 1), ("new", 2)])
+def test_a_retry_warns_if_a_renamed_agent_saves_the_turn_of_a_cleanup_again(name, turns):
+    names, session = iter(["bot"]), ListSession("s")
+
+    @tallystick.step(name="fail_before_turn", attempts=1)
+    async def fail_once():
+        if not session.items:
+            raise ConnectionError
+
+    async def body(_agent):
+        try:
+            await fail_once()
+        finally:
+            await run_agent(bot().clone(name=next(names, name)), "a", session=session)
+
+    execute(body, retries=1)
+    assert (len(session.items) // 2, len(PROGRAM["warnings"])) == (turns, turns - 1)
+
+
 def test_turns_that_lose_their_races_give_no_warning():
     async def body(agent):
         session = TallystickSessions(agent.client).session("s")

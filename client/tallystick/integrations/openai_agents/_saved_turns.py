@@ -16,9 +16,15 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.integrations._loop_changes import may_have_handled_error, note_passed
 from tallystick.integrations._loops import Loop, first_call_name
+from tallystick.runs.equal_calls import Origin
 from tallystick.runs.notes import PASSED
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
+
+_SAVED_BEFORE_RETRY: Final = (
+    "a session gets a turn with the same input as one that the run saved before its retry. If a deploy has renamed "
+    "the agent or changed its key, remove one of the two turns"
+)
 
 
 class SavedTurns:
@@ -30,6 +36,7 @@ class SavedTurns:
 
     def __init__(self, loop: Loop, session: str) -> None:
         self._loop, self._scope = loop, cast("Scope", loop.scope)
+        self._caller = self._scope.caller()
         self._turn = digest_of([self._scope.id, session, loop.input_digest])
         self.receipt: Final[JSON] = {"turn": self._turn, "loop": loop.id}
 
@@ -69,13 +76,21 @@ class SavedTurns:
 
     async def note_passed(self) -> None:
         """Let the run warn if it never asks for a saved turn, since this one may be the same with another input."""
-        note_passed(self._scope, await self._unasked())
+        note_passed(self._scope, steps := await self._unasked(), are_due=True)
+        # The end of the run can't judge these, since unchanged code may never come back to them either.
+        retried = [each for each in steps if may_have_handled_error(self._scope, each)]
+        if await self._equal_turn(retried):
+            self._scope.run.replay.notes.warn(_SAVED_BEFORE_RETRY)
 
     async def _find(self) -> tuple[StoredCall, JSON] | None:
         """Return the step that has saved an equal turn, and the id of its loop."""
         if not self._scope.run.workflow:  # Even unchanged code may skip a turn in a plain run, so that only warns.
             return None
-        for each in await self._unasked():
+        steps = await self._unasked()
+        return await self._equal_turn([each for each in steps if not may_have_handled_error(self._scope, each)])
+
+    async def _equal_turn(self, steps: list[StoredCall]) -> tuple[StoredCall, JSON] | None:
+        for each in steps:
             if each.origin.identity.endswith(self._loop.input_digest):
                 receipt = await self._result(each.name)
                 if isinstance(receipt, dict) and receipt["turn"] == self._turn and each.id not in self._scope.asked:
@@ -83,7 +98,7 @@ class SavedTurns:
         return None
 
     async def _unasked(self) -> list[StoredCall]:
-        """Return the stored writes to sessions that unchanged code would still ask for."""
+        """Return the stored writes to sessions that unchanged code would still ask for, except perhaps in a retry."""
         scope, replay = self._scope, self._scope.run.replay
         if not replay.stored.may_have_unasked(scope, "session/add"):
             return []
@@ -93,7 +108,13 @@ class SavedTurns:
             steps = await replay.stored.unasked(scope, "session/add")
         around = {each.id for each in scope.chain}
         steps = [each for each in steps if each.step and around.issuperset(each.origin.outer_ids)]
-        return [each for each in steps if not (each.origin.is_skippable or may_have_handled_error(scope, each))]
+        return [each for each in steps if not each.origin.is_skippable or self._follows_same_no(each.origin)]
+
+    def _follows_same_no(self, origin: Origin) -> bool:
+        """Return whether `done()` has said no for the same steps before a stored turn and before this one."""
+        caller = self._caller
+        made_for = "" if caller.is_done else caller.asked
+        return not origin.outer_done and (origin.made_for, origin.within) == (made_for, caller.within)
 
     async def _result(self, name: str) -> JSON:
         with outside_runs(), self._scope.order.looking():
