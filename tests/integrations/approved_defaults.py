@@ -5,7 +5,7 @@ from itertools import count
 from typing import Annotated
 
 import pytest
-from pydantic import Field
+from pydantic import BaseModel, Field
 
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.durable_scenario import world
@@ -15,6 +15,18 @@ from tests.integrations.loop_checks import PROGRAM, execute
 def with_fee(default, at_most=math.inf):
     async def refund(amount: int, fee: Annotated[float, Field(le=at_most)] = default) -> str:
         return await scenario.refund(amount + min(fee, 1000))
+
+    return refund
+
+
+def with_lines(default):
+    class Line(BaseModel):
+        cents: int
+        fee: int = default
+        note: str | None = None
+
+    async def refund(amount: list[Line] | None) -> str:
+        return await scenario.refund(sum(each.cents + each.fee for each in amount))
 
     return refund
 
@@ -46,3 +58,10 @@ class ApprovedDefaults:
         fees = count(1)
         execute(lambda _: self.buy_with(with_fee(next(fees))), [True])
         assert list(world.bank.values()) == [9, 9, -6]
+
+    def test_an_approval_covers_the_defaults_of_nested_objects(self, monkeypatch):
+        monkeypatch.setitem(scenario.SCRIPTS, "buy", [[("refund", [{"cents": 5}, {"cents": 1, "fee": 2}])]])
+        fees = iter([10])
+        execute(lambda _: self.buy_with(with_lines(next(fees, 500))), [True])
+        assert list(world.bank.values()) == [-18]
+        assert PROGRAM["question"]["arguments"] == {"amount": [{"cents": 5, "fee": 10}, {"cents": 1, "fee": 2}]}

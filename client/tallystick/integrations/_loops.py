@@ -402,11 +402,8 @@ class Loop:
         asked = self._stored(f"approval/{tool}", place)
         return bool(asked and asked.step and not asked.step.is_completed)
 
-    def changed_defaults(self, place: JSON, tool: str, schema: Schema) -> dict[str, JSON]:
-        """Return the arguments to add to a call, so that it gets the values that a person has approved."""
-        return self._defaults(place, tool, schema).changed()
-
-    def _defaults(self, place: JSON, tool: str, schema: Schema) -> ApprovedDefaults:
+    def defaults(self, place: JSON, tool: str, schema: Schema) -> ApprovedDefaults:
+        """Return the defaults that the approval of a call covers."""
         return ApprovedDefaults(_scope().run.replay.notes, self._first_name(f"approval/{tool}", place), schema)
 
     def replays_result(self, label: str, place: JSON) -> bool:
@@ -445,7 +442,7 @@ class Loop:
         if not (made or notes.get(KEPT, digest_of(name))) and self.tool_calls.was_refused(f"approval/{tool}", place):
             return False
         keeps_approval = notes.get(KEPT, digest_of(self._first_name(f"approval/{tool}", place)))
-        with_defaults = self._defaults(place, tool, schema).add_to
+        with_defaults = self.defaults(place, tool, schema).add_to
         if not (was_asked or keeps_approval or is_hosted) and (kept := await self._kept_call(f"tool/{tool}", place)):
             was_approved = notes.get(BEGUN, _approval_key(kept, with_defaults(arguments, was_asked=False)))
             if was_approved or _scope().run.replay.has_result(kept):

@@ -1,9 +1,11 @@
 """A tool's default changes between the question for its approval and its call."""
 
 import inspect
+import math
 
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
+from pydantic import BaseModel
 
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.langgraph.test_added_guards import Paying, agents, middleware
@@ -28,6 +30,7 @@ def edit(**arguments):
         (500, True, APPROVE, True, [10]),
         (500, True, edit(), False, [10]),
         (500, True, edit(amount=7), False, [7]),
+        (500, True, edit(amount=7, tips=[{}, {"amount": 1}]), False, [7, 10, 1]),
         (500, True, {"type": "reject"}, False, []),
         (500, NO_EDITS, APPROVE, True, [500]),
         (10, NO_EDITS, APPROVE, False, [10]),
@@ -39,9 +42,13 @@ def test_an_approved_call_gets_its_earlier_default_or_a_warning(mode, new, revie
     paid = []
 
     def deploy_with(default):
-        async def pay(amount: int = default) -> str:
+        class Tip(BaseModel):
+            amount: int = default
+            at_most: float = 100 if mode else math.inf  # Per call, that would leave the question without a schema.
+
+        async def pay(amount: int = default, tips: list[Tip] | None = None) -> str:
             """Pay."""
-            paid.append(amount)
+            paid.extend([amount, *(each.amount for each in tips or ())])
             return "paid"
 
         asking = middleware.HumanInTheLoopMiddleware({"pay": review}, **mode)

@@ -170,6 +170,24 @@ def test_a_tool_that_asks_something_else_after_a_no_warns(caplog):
     assert "tool/order asks another question" in caplog.text
 
 
+@pytest.mark.parametrize("is_cycle", [False, True])
+@pytest.mark.parametrize("at", [0, 1, 2])
+def test_a_turn_warns_if_it_skips_a_node_that_was_added_directly_before_its_place(at, is_cycle):
+    names = ["review", "pay"]
+
+    async def scenario(_cluster, client):
+        deploy(path(*names, is_cycle=is_cycle))
+        async with client.worker(job):
+            await has_status(run := await client.agent("ann").start(job), "waiting")
+            deploy(path(*names[:at], "guard", *names[at:], is_cycle=is_cycle))
+            await answer_next(client, run, answer=True)
+            await run.result(timeout_s=60)
+        return (await run.info()).warnings
+
+    assert ["'guard' was added" in each for each in simulate(scenario)] == [True] * (at == 0)
+    assert len(world.bank) == 1
+
+
 def test_a_node_may_be_added_to_a_cycle():
     deploy(path("pay", "review", is_cycle=True))
     outcome(job, answers=[lambda _: deploy(path("pay", "review", "added", is_cycle=True)) or True])

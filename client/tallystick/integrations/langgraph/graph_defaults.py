@@ -6,36 +6,39 @@ refusal would also fail unchanged programs, since a default that is computed at 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
 from contextlib import suppress
 from typing import Any, TypeAlias
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.pregel import Pregel
+from pydantic import BaseModel
 
-from tallystick._model.json import JSON
 from tallystick.errors import Invalid
-from tallystick.integrations._loop_defaults import changed_defaults, defaults_of
+from tallystick.integrations._loop_defaults import Defaults, Schema, changed_defaults, defaults_of, with_defaults
 from tallystick.integrations.langgraph.graph_approvals import is_asked_per_call
 from tallystick.integrations.langgraph.interrupts import tools_in
 from tallystick.runs.questions import Question, check_answer
 from tallystick.runs.scope import Scope
 
-Defaults: TypeAlias = dict[str, dict[str, JSON]]
-"""The defaults of tools by their paths, which consist of the names of their subgraphs and their own name."""
+ToolSchemas: TypeAlias = dict[str, str]
+"""The schemas of tools by their paths, which consist of the names of their subgraphs and their own name.
+
+They are stored as text, since they may have values that a step can't return, such as an infinity.
+"""
 
 
 class GraphDefaults(BaseCallbackHandler):
     """The defaults of a turn's tools. `ns` is always LangGraph's name for a task in the graph that has the tool.
 
     Attributes:
-        asked: those that each tool had at its latest question.
+        asked: the schema that each tool had at its latest question. An edited call may omit any of its fields.
     """
 
     run_inline = ignore_chain = ignore_llm = ignore_chat_model = True
 
     def __init__(self, scope: Scope, root: Pregel[Any]) -> None:
-        self.asked: Defaults = {}
+        self.asked: ToolSchemas = {}
         self._run = scope.run
         self._tools = {
             f"{path}|{name}": tool
@@ -44,10 +47,10 @@ class GraphDefaults(BaseCallbackHandler):
             for name, tool in getattr(node.runnable, "tools_by_name", {}).items()
         }
 
-    def present(self, ns: str, request: object) -> Defaults:
-        """Return the defaults of the tools that the value of an interrupt asks about."""
+    def present(self, ns: str, request: object) -> ToolSchemas:
+        """Return the schemas of the tools that the value of an interrupt asks about."""
         paths = [_path(ns, call["name"]) for call in _calls_in(request)]
-        return {path: defaults_of(self._parameters(path)) for path in paths}
+        return {path: json.dumps(self._schema(path), default=str) for path in paths}
 
     def add_to(self, answer: Any, ns: str, request: object, question: Question) -> object:
         """Return an answer that also passes the changed defaults, as far as its question allows such edits."""
@@ -61,7 +64,8 @@ class GraphDefaults(BaseCallbackHandler):
                 kind, name = decisions[at]["type"], call["name"]
                 given = (decisions[at]["edited_action"] if kind == "edit" else call)["args"]
                 if kind in ("approve", "edit") and (missing := self._missing(_path(ns, name), given)):
-                    decisions[at] = {"type": "edit", "edited_action": {"name": name, "args": given | missing}}
+                    action = {"name": name, "args": with_defaults(given, missing)}
+                    decisions[at] = {"type": "edit", "edited_action": action}
                     answer = check_answer(question, decisions[at] if is_single else {**answer, "decisions": decisions})
         return answer
 
@@ -74,13 +78,16 @@ class GraphDefaults(BaseCallbackHandler):
             )
             self._run.loop.call_soon_threadsafe(self._run.replay.notes.warn, warning)
 
-    def _missing(self, path: str, given: Mapping[str, object]) -> dict[str, JSON]:
-        omitted = {name: value for name, value in self.asked.get(path, {}).items() if name not in given}
-        return changed_defaults(omitted, self._parameters(path)) if omitted else {}
+    def _missing(self, path: str, given: object) -> Defaults:
+        omitted = defaults_of(given, json.loads(self.asked[path])) if path in self.asked else {}
+        return changed_defaults(omitted, given, self._schema(path)) if omitted else {}
 
-    def _parameters(self, path: str) -> dict[str, Any]:
+    def _schema(self, path: str) -> Schema:
         with suppress(Exception):  # The tool may be unknown here, or have no JSON schema.
-            return dict(self._tools[path].args)
+            schema = self._tools[path].tool_call_schema
+            if not isinstance(schema, dict):  # LangChain also takes the classes of Pydantic 1.
+                schema = schema.model_json_schema() if issubclass(schema, BaseModel) else schema.schema()
+            return dict(schema)
         return {}
 
 

@@ -59,6 +59,16 @@ def guards_before(due: Collection[str], shape: Shape) -> set[str]:
     return set(order[: max((at for at, name in enumerate(order) if name in due), default=0)])
 
 
+def added_before(due: Collection[str], old: Shape, new: Shape) -> set[tuple[str, str]]:
+    """Return the edges from added nodes to the due ones that they may guard. `SkippedGuards` judges middleware."""
+    return {
+        (added, end)
+        for added in new.keys() - old.keys()
+        for end in new[added]["next"]
+        if end in due and end in old and not (added.endswith(AFTER_MODEL) or _precedes(new, end, added))
+    }
+
+
 def lost_edges(found: CheckpointTuple, tasks: Sequence[PregelTask], old: Shape, new: Shape) -> set[tuple[str, str]]:
     """Return the edges that only the old graph has, and that a finished task has taken beside an unfinished one.
 

@@ -59,10 +59,11 @@ from tallystick.integrations.langgraph.graph_checks import (
     unchecked_reply,
     without_reply,
 )
-from tallystick.integrations.langgraph.graph_defaults import Defaults, GraphDefaults
+from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
     Shape,
+    added_before,
     change_at,
     due_nodes,
     lost_edges,
@@ -129,13 +130,15 @@ async def run_graph(
     A deploy may add `after_model` middleware when a turn's tool calls are already past that point. If
     `HumanInTheLoopMiddleware` would now ask about one of them, the run fails, and a retry makes the call without an
     approval. To find that out, a continued turn may call the middleware's `when` and `description` functions again.
-    Other added middleware gives the run a warning. Neither is noticed in a subagent that a tool invokes, whereas
-    `wrap_tool_call` and `interrupt_mode="per_call"` cover every unfinished call.
+    Other added middleware gives the run a warning, and so does a node that you add directly before the one at which a
+    turn continues. None of this is noticed in a subagent that a tool invokes, whereas `wrap_tool_call` and
+    `interrupt_mode="per_call"` cover every unfinished call.
 
     If a tool's default changes while its approval is open, the call still gets the earlier value. That takes an `edit`
     decision, which the model sees too. If `allowed_decisions` lacks `edit`, or the default changes after the
-    middleware's node has finished, the call gets the new value and the run gets a warning. This doesn't cover the
-    fields of nested objects, tools that middleware adds at runtime, or a subagent that a tool invokes.
+    middleware's node has finished, the call gets the new value and the run gets a warning. This doesn't cover a nested
+    object that could be any of several classes in a union, tools that middleware adds at runtime, or a subagent that a
+    tool invokes.
 
     Example:
         @tallystick.workflow
@@ -210,7 +213,7 @@ class _Asked(TypedDict):
     value: Any
     schema: Any
     tools: list[str]
-    defaults: Defaults
+    tool_schemas: ToolSchemas
     calls_before: dict[str, int]
 
 
@@ -322,7 +325,7 @@ class _Turn:
             ask = partial(self._call, "graph.interrupt")
             calls = [ask([number, at], partial(self._ask, each), each) for at, each in enumerate(asked)]
             for each, answer in zip(asked, await asyncio.gather(*calls), strict=True):
-                self._defaults.asked.update(each.get("defaults", {}))
+                self._defaults.asked.update(each.get("tool_schemas", {}))
                 # The answers after a changed question no longer count.
                 answers.setdefault(each["task"], [])[each["count"] :] = [(each, answer)]
         self._unsaved.withdraw()
@@ -593,7 +596,7 @@ class _Turn:
                     value=question.value,
                     schema=interrupts.schema_with_yes_and_no(question),
                     tools=interrupts.tools_in(raised.value),
-                    defaults=self._defaults.present(self._ns_of(id_), raised.value),
+                    tool_schemas=self._defaults.present(self._ns_of(id_), raised.value),
                     calls_before=tasks.answers.counts(task),
                 )
             )
@@ -709,6 +712,9 @@ class _Turn:
                 f"one of this turn's parallel tasks has taken the edge from {start!r} to {end!r}, which the graph no "
                 f"longer has, so the nodes after it could run twice. {DEPLOY_EARLIER}"
             )
+        for added, name in sorted(added_before(due, old, new)):
+            warning = f"the node {added!r} was added when this turn had already come to {name!r}, so it is skipped once"
+            self._scope.run.replay.notes.warn(warning, digest_of(["skipped", added]))
         for task in tasks:
             if task.name in due & old.keys() and old[task.name]["inner"] and isinstance(task.state, dict):
                 await self._check_nodes(task.state, old[task.name]["inner"], new[task.name]["inner"])

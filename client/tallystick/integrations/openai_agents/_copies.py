@@ -317,8 +317,9 @@ class DurableCopies:
         place = self._places[context.tool_call_id]
         if self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
             return REFUSED
-        if defaults := self.loop.changed_defaults(place, tool.name, tool.params_json_schema):
-            arguments = json.dumps(defaults | json.loads(arguments or "{}"))
+        defaults = self.loop.defaults(place, tool.name, tool.params_json_schema)
+        if defaults.stored and (restored := defaults.restore(json.loads(arguments or "{}"))):
+            arguments = json.dumps(restored)
         set_output = self._keep_call(place, context.tool_call)
 
         def fill_in(stored: dict[str, Any]) -> None:

@@ -50,8 +50,8 @@ async def run_agent(
     Outside a run, this is just `Runner.run`.
 
     The question also shows the defaults that the tool's JSON schema has for omitted parameters. The call gets those
-    values, even if a deploy has changed them since. This doesn't cover the fields of nested objects, or a default of
-    None, which the SDK removes from a strict schema.
+    values, even if a deploy has changed them since. That includes the fields of a nested object, unless it could be
+    any of several classes in a union. It doesn't cover a default of None, which the SDK removes from a strict schema.
 
     If a deploy changes the agent's name or the key after the session has got the turn, the model is called again, but
     the session keeps only the saved turn. If the input or the context has changed too, or a tool is called again, the

@@ -106,7 +106,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     `bot.run(text, metadata={"tallystick_key": ticket})`. Outside a run, this capability changes nothing.
 
     The question also shows the defaults that the tool's JSON schema has for omitted parameters. The call gets those
-    values, even if a deploy has changed them since. This doesn't cover the fields of nested objects.
+    values, even if a deploy has changed them since. That includes the fields of a nested object, unless it could be
+    any of several classes in a union.
 
     If a turn is cut off, a reply that hooks or validators have yet to pass is withdrawn from the output and isn't
     saved. Any `Hooks` object counts as such a check. An answer from an output tool isn't in the output, so `emit` it.
@@ -421,10 +422,10 @@ async def _approve(
     if not await loop.approve(place, tool, arguments, schema, is_blocked=is_blocked):
         text = loop.refusal_text(place)
         return False if text == _loops.DECLINED else ToolDenied(text)
-    defaults = loop.changed_defaults(place, tool, schema)
-    if not defaults or loop.replays_result(f"tool/{tool}", place):  # A finished call must not fail a new validation.
+    restored = loop.defaults(place, tool, schema).restore(arguments)
+    if not restored or loop.replays_result(f"tool/{tool}", place):  # A finished call must not fail a new validation.
         return True
-    return ToolApproved(override_args=defaults | arguments)
+    return ToolApproved(override_args=restored)
 
 
 @contextmanager

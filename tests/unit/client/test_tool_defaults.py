@@ -1,0 +1,65 @@
+"""Which defaults a tool's JSON schema has for the fields that a call leaves out."""
+
+from typing import Literal
+
+import pytest
+from pydantic import BaseModel, create_model
+
+from tallystick.integrations._loop_defaults import defaults_of, with_defaults
+
+
+class Card(BaseModel):
+    kind: Literal["card"]
+    fee: int = 1
+
+
+class Wire(BaseModel):
+    kind: Literal["wire", "swift"]
+    fee: int = 2
+
+
+class Cheque(BaseModel):
+    kind: str
+    number: int
+    fee: int = 3
+
+
+class Split(BaseModel):
+    parts: list["Split"]
+    fee: int = 4
+
+
+CARD, WIRE = {"kind": "card"}, {"kind": "wire"}
+
+
+@pytest.mark.parametrize(
+    ("annotation", "given"),
+    [
+        (Card | None, CARD),
+        (Card | None, None),
+        (list[Card | Wire | Cheque], [CARD, WIRE, {**CARD, "number": 7}, {**WIRE, "fee": 9}]),
+        (list[Card] | list[Wire], [WIRE]),
+        (tuple[Card, Wire], [CARD, WIRE]),
+        (dict[str, Card], {"a/b~": CARD, "0": CARD, "": CARD}),
+        (dict, {"a": [{}]}),
+        (Split, {"parts": [{"parts": []}]}),
+    ],
+)
+def test_a_call_gets_the_same_defaults_as_from_pydantic(annotation, given):
+    model, arguments = create_model("Tool", given=(annotation, ...)), {"given": given}
+    filled = with_defaults(arguments, defaults_of(arguments, model.model_json_schema()))
+    assert filled == model(**arguments).model_dump(mode="json")
+
+
+@pytest.mark.parametrize(
+    "field",
+    [
+        True,
+        {"$ref": "#/properties/given"},
+        {"$ref": "#/$defs/missing"},
+        {"anyOf": [{"properties": {"fee": {"default": fee}}} for fee in (1, 2)]},
+    ],
+    ids=["anything", "cycle", "missing", "ambiguous"],
+)
+def test_an_object_of_an_unknown_class_gets_no_defaults(field):
+    assert defaults_of({"given": {}}, {"properties": {"given": field, "fee": {"default": 5}}}) == {"fee": 5}
