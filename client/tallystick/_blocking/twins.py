@@ -3894,6 +3894,9 @@ class SyncRunHandle(Generic[ResultT]):
         outlast its function, it keeps its worker for up to ten minutes, and then ends with a warning. Their errors
         become warnings. Use `asyncio.TaskGroup` if a cleanup may take longer, or must be able to fail the run.
 
+        After a deploy, the cancel may arrive at a wait that the new code has added. So put no wait between a setup and
+        the `try` block that cleans up after it.
+
         Args:
             force: end the runs at once, without their workers. Nothing is cleaned up.
             descendants: cancel all open descendants, including planned ones, even if this run has ended. This stops a
