@@ -39,6 +39,11 @@ async def pay_in_step(amount, *, effect_key):
 async def older_turn_once(order): ...
 
 
+@tallystick.step
+async def take_time(seconds):
+    await asyncio.sleep(seconds)
+
+
 def execute(body, answers=(), deploy=lambda: None, retries=0):
     """Return the result of `body(agent)` from a last replay. Each answer is given once the run is suspended."""
 
@@ -171,6 +176,25 @@ class LoopChecks(SubagentLimits):
 
     async def call_tool(self, text, pay, **options):
         await self.say(text, pay=pay, **options)
+
+    @pytest.mark.parametrize("beside", ["step", "sleep", "turn", "quick step"])
+    def test_each_replay_agrees_on_whether_a_turn_in_a_task_has_ended(self, beside):
+        seen = []
+
+        async def pay(amount: int) -> None:
+            await asyncio.sleep(40)
+
+        async def body(agent):
+            turn = asyncio.create_task(self.say("twice", key="task"))
+            if beside == "turn":
+                await self.pay_once(pay, key="main")
+            else:
+                await (agent.sleep(40) if beside == "sleep" else take_time(40 if beside == "step" else 0))
+            seen.append(turn.done())
+            await turn
+
+        execute(body)
+        assert seen == [beside != "quick step"] * 2
 
     @pytest.mark.parametrize(
         ("own", "dollars"), [({}, 4), ({"price": lambda *_: 2, "model_calls": {"attempts": 2}}, 6)]

@@ -1,14 +1,16 @@
-"""What a replay must know of the end of a loop: the calls that it cut off, and the results that it rejected."""
+"""What a replay must know of the end of a loop: the calls that it overtook or cut off, and the results it rejected."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from itertools import islice
 from typing import Final
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN, WINNER, Note
@@ -17,6 +19,9 @@ from tallystick.workflows.execution import execution_of
 
 _LATE_CANCEL_S: Final = 60.0
 """A cancel may come this much later in a replay. After that the call is made, since the code may have changed."""
+
+_OVERTAKEN_CALLS: Final = 32
+"""A loop notes at most this many of the calls that are still open at its end, the oldest first."""
 
 _cut_calls: Final[WeakKeyDictionary[Scope, list[Note]]] = WeakKeyDictionary()
 """The notes of the calls that the code has cancelled since its last loop began."""
@@ -39,6 +44,23 @@ def is_cut_for_good(scope: Scope) -> bool:
     races = [each.race for around in scope.chain for each in contestants_in(around) if each.is_stopped]
     has_lost, execution = any(scope.run.replay.notes.get(WINNER, each) for each in races), execution_of(scope)
     return has_lost or bool(execution and execution.cancellation.is_delivered)
+
+
+@contextmanager
+def ending_in_order(scope: Scope, loop_id: JSON) -> Iterator[None]:
+    """Let a loop end before the same calls in each replay, although a framework is slower than their stored results."""
+    replay, key = scope.run.replay, digest_of(["overtaken", loop_id])
+    if scope.inside or (execution := execution_of(scope)) is None:
+        yield
+        return
+    note = replay.notes.get(BEGUN, key)
+    with scope.order.ending_before(note.value["calls"] if note else ()):
+        yield
+    # A race stores its winner, and so has an order of its own.
+    calls = (each for each in execution.cancellation.progress.open.values() if not each.contestants)
+    overtaken = (each.key for each in calls if not replay.has_result(each.name))
+    if not note and (keys := [*islice(overtaken, _OVERTAKEN_CALLS)]):
+        replay.notes.add(BEGUN, key, {"calls": keys})
 
 
 class LoopEnd:

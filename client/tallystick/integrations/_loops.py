@@ -40,7 +40,7 @@ from tallystick.integrations._loop_changes import (
     check_replaced_steps,
 )
 from tallystick.integrations._loop_defaults import ApprovedDefaults, Schema
-from tallystick.integrations._loop_ends import LoopEnd, is_cut_for_good
+from tallystick.integrations._loop_ends import LoopEnd, ending_in_order, is_cut_for_good
 from tallystick.integrations._loop_races import take_count
 from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.integrations._ported_loops import PortCheck
@@ -594,7 +594,10 @@ def open_loop(
     _open_loops.add((scope, digest))
     FRAMEWORK_LOOPS.set((*around, loop))
     try:
-        with execution.suspension.in_loop(loop) if (execution := execution_of(scope)) else nullcontext():
+        with (
+            execution.suspension.in_loop(loop) if (execution := execution_of(scope)) else nullcontext(),
+            nullcontext() if is_in_hook or contestants else ending_in_order(scope, loop_id),
+        ):
             yield loop
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)

@@ -7,7 +7,7 @@ import heapq
 import itertools
 import math
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from copy import deepcopy
@@ -259,6 +259,7 @@ class ResultOrder:
         self._looking: dict[int, None] = {}
         self._waiting: list[tuple[float, int, asyncio.Future[None]]] = []
         self._holds: dict[object, asyncio.TimerHandle] = {}
+        self._earlier_work: dict[str, list[asyncio.Future[None]]] = {}
         self._iterations_left = 0
         self._is_counting = False
 
@@ -283,21 +284,35 @@ class ResultOrder:
             timer.cancel()
             self._start()
 
+    @contextmanager
+    def ending_before(self, keys: Iterable[str]) -> Iterator[None]:
+        """Hold back the outcomes of the calls with these keys until the block has ended."""
+        ended = asyncio.get_running_loop().create_future()
+        for key in keys:
+            self._earlier_work.setdefault(key, []).append(ended)
+        try:
+            yield
+        finally:
+            ended.cancel()
+
     def now(self) -> int:
         """Return a mark for `after_kept`."""
         return next(self._numbers)
 
-    async def wait(self, seq: float) -> None:
-        """Wait until the result that was stored at this seq may be returned."""
+    async def wait(self, seq: float, key: str = "") -> None:
+        """Wait until the result that was stored at this seq may be returned. `key` is that of its call."""
         released = asyncio.get_running_loop().create_future()
         heapq.heappush(self._waiting, (seq, next(self._numbers), released))
         self._start()
         await released
+        if earlier := self._earlier_work.pop(key, None):
+            await asyncio.wait(earlier, timeout=_HOLD_S)
+            await self.wait(seq, key)
 
-    async def after_kept(self, began: int) -> None:
+    async def after_kept(self, began: int, key: str) -> None:
         """Let a call that was really made return after those that were waiting for kept results when it `began`."""
-        if self._waiting or self._holds or next(iter(self._looking), math.inf) < began:
-            await self.wait(math.inf)
+        if self._waiting or self._holds or key in self._earlier_work or next(iter(self._looking), math.inf) < began:
+            await self.wait(math.inf, key)
 
     def _start(self) -> None:
         self._iterations_left = WAKE_ITERATIONS
