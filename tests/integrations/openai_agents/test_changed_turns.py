@@ -84,6 +84,26 @@ def test_a_renamed_agent_sees_only_what_came_before_its_turn(limit):
     assert seen == [1, 3, 1, 3]
 
 
+@pytest.mark.parametrize("after", [["new"], ["new", "bot"]])
+def test_a_run_warns_if_its_session_lacks_the_answer_of_a_renamed_agent(after):
+    versions, session = [["bot"]], ListSession("s")
+
+    class Varying(ScenarioModel):
+        async def get_response(self, **call):
+            response = await super().get_response(**call)
+            response.output[-1].content[0].text = f"I offer {len(versions)} EUR."
+            return response
+
+    async def body(agent):
+        for name in versions[-1]:
+            await run_agent(bot().clone(name=name, model=Varying()), "a", session=session)
+        await agent.ask("Send it?")
+
+    execute(body, [True], lambda: versions.append(after))
+    assert len(session.items) // 2 == len(after)
+    assert ["another answer" in each for each in PROGRAM["warnings"]] == [True] * (after == ["new"])
+
+
 def test_a_turn_that_unchanged_code_skips_is_not_taken_for_the_next():
     @tallystick.step(name="finish_turn", once_per="key")
     async def finish(key): ...

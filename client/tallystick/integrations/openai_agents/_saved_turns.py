@@ -9,8 +9,8 @@ session gets the new turn at that point.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Final, cast
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -21,6 +21,10 @@ from tallystick.runs.notes import PASSED
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
+_OTHER_ANSWER: Final = (
+    "an agent with a new name or key has given another answer than the one that its session keeps for this turn. "
+    "Check which of them the user has got, and correct the session if necessary"
+)
 _SAVED_BEFORE_RETRY: Final = (
     "a session gets a turn with the same input as one that the run saved before its retry. If a deploy has renamed "
     "the agent or changed its key, remove one of the two turns"
@@ -28,17 +32,16 @@ _SAVED_BEFORE_RETRY: Final = (
 
 
 class SavedTurns:
-    """The turns that earlier executions have saved, as one loop sees them.
-
-    Attributes:
-        receipt: the result of the step that saves the end of this loop's turn.
-    """
+    """The turns that earlier executions have saved, as one loop sees them."""
 
     def __init__(self, loop: Loop, session: str) -> None:
         self._loop, self._scope = loop, cast("Scope", loop.scope)
         self._caller = self._scope.caller()
         self._turn = digest_of([self._scope.id, session, loop.input_digest])
-        self.receipt: Final[JSON] = {"turn": self._turn, "loop": loop.id}
+
+    def receipt(self, items: Sequence[Any]) -> JSON:
+        """Return the result of the step that saves these items as the end of this loop's turn."""
+        return {"turn": self._turn, "loop": self._loop.id, "answer": _answer_digest(items)}
 
     def has_own_write(self) -> bool:
         """Return whether an earlier execution has begun to save this very loop's turn."""
@@ -51,10 +54,10 @@ class SavedTurns:
         """
         if self._loop.has_begun("session/read", place) or not (found := await self._find()):
             return present
-        earlier = await self._result(first_call_name("session/read", place, self._scope.inside, found[1]))
+        earlier = await self._result(first_call_name("session/read", place, self._scope.inside, found[1]["loop"]))
         return present if earlier is None else earlier
 
-    async def stand_in(self, store: Callable[[], Awaitable[None]] | None) -> bool:
+    async def stand_in(self, items: Sequence[Any], store: Callable[[], Awaitable[None]] | None) -> bool:
         """Return whether the session already has this turn.
 
         Args:
@@ -65,6 +68,8 @@ class SavedTurns:
             self._scope.record_call(saved.name)
             self._scope.stand_ins[saved.name] = store
             notes.withdraw(filter(None, [notes.get(PASSED, saved.id)]))
+            if found[1].get("answer") != _answer_digest(items):
+                notes.warn(_OTHER_ANSWER, saved.id)  # Asking for that step withdraws a warning with this key.
         return found is not None
 
     async def store_stand_in(self) -> None:
@@ -82,19 +87,19 @@ class SavedTurns:
         if await self._equal_turn(retried):
             self._scope.run.replay.notes.warn(_SAVED_BEFORE_RETRY)
 
-    async def _find(self) -> tuple[StoredCall, JSON] | None:
-        """Return the step that has saved an equal turn, and the id of its loop."""
+    async def _find(self) -> tuple[StoredCall, dict[str, JSON]] | None:
+        """Return the step that has saved an equal turn, and its receipt."""
         if not self._scope.run.workflow:  # Even unchanged code may skip a turn in a plain run, so that only warns.
             return None
         steps = await self._unasked()
         return await self._equal_turn([each for each in steps if not may_have_handled_error(self._scope, each)])
 
-    async def _equal_turn(self, steps: list[StoredCall]) -> tuple[StoredCall, JSON] | None:
+    async def _equal_turn(self, steps: list[StoredCall]) -> tuple[StoredCall, dict[str, JSON]] | None:
         for each in steps:
             if each.origin.identity.endswith(self._loop.input_digest):
                 receipt = await self._result(each.name)
                 if isinstance(receipt, dict) and receipt["turn"] == self._turn and each.id not in self._scope.asked:
-                    return each, receipt["loop"]
+                    return each, receipt
         return None
 
     async def _unasked(self) -> list[StoredCall]:
@@ -113,10 +118,15 @@ class SavedTurns:
     def _follows_same_no(self, origin: Origin) -> bool:
         """Return whether `done()` has said no for the same steps before a stored turn and before this one."""
         caller = self._caller
-        made_for = "" if caller.is_done else caller.asked
-        return not origin.outer_done and (origin.made_for, origin.within) == (made_for, caller.within)
+        return not origin.outer_done and (origin.made_for, origin.within) == (caller.made_for, caller.within)
 
     async def _result(self, name: str) -> JSON:
         with outside_runs(), self._scope.order.looking():
             found = await self._scope.run.replay.log.find(name)
         return found.result if found and found.is_completed else None
+
+
+def _answer_digest(items: Sequence[Any]) -> str:
+    """Return a digest of the text in a turn's last item. Its ids differ in each reply."""
+    content = items[-1].get("content") if items else None
+    return digest_of(repr([each.get("text") for each in content] if isinstance(content, list) else content))

@@ -91,7 +91,7 @@ class TurnSession:
             items = _with_closed_approvals(items)
         if not (self._writes or self._saved.has_own_write()):
             has_acted = self._loop.has_own_tool_calls() or any(each.get("type") == "mcp_call" for each in items)
-            if not has_acted and await self._saved.stand_in(self.store if self._has_ended else None):
+            if not has_acted and await self._saved.stand_in(items, self.store if self._has_ended else None):
                 return
             await self._saved.note_passed()
         for number in itertools.count(1):
@@ -122,7 +122,7 @@ class TurnSession:
                 stored = await self._read(_ALL)
                 if not any(stored[at : at + len(items)] == items for at in range(start, len(stored))):
                     await session.add_items(items, **self._options)
-            return None if part else self._saved.receipt
+            return None if part else self._saved.receipt(self._items)
 
         await self._loop.call("session/add", part, add, RetryPolicy())
         if items and not isinstance(session, TallystickSession) and not await self._read(1):
