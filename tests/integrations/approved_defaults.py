@@ -8,8 +8,9 @@ import pytest
 from pydantic import BaseModel, Field
 
 from tests.integrations import durable_scenario as scenario
-from tests.integrations.durable_scenario import world
-from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.durable_scenario import simulate, world
+from tests.integrations.loop_checks import PROGRAM, execute, replayed
+from tests.simulated.workflows.harness import has_status
 
 
 def with_fee(default, at_most=math.inf):
@@ -19,10 +20,10 @@ def with_fee(default, at_most=math.inf):
     return refund
 
 
-def with_lines(default):
+def with_lines(default, name="fee"):
     class Line(BaseModel):
         cents: int
-        fee: int = default
+        fee: int = Field(default, alias=name)
         note: str | None = None
 
     async def refund(amount: list[Line] | None) -> str:
@@ -52,7 +53,9 @@ class ApprovedDefaults:
         told = execute(lambda _: self.buy_with(next(tools, versions[-1])), [True])
         assert list(world.bank.values()) == [9, 9, *paid]
         assert PROGRAM["question"]["arguments"] == {"amount": 5, **shown}
-        assert ("booked" in told, set(world.begun.values()), PROGRAM["warnings"]) == (bool(paid), {1}, ())
+        assert ("booked" in told, set(world.begun.values())) == (bool(paid), {1})
+        has_changed = bool(shown) and len(versions) == 2
+        assert ["'fee'" in each for each in PROGRAM["warnings"]] == [True] * has_changed
 
     def test_a_default_that_differs_in_each_process_needs_only_one_answer(self):
         fees = count(1)
@@ -65,3 +68,23 @@ class ApprovedDefaults:
         execute(lambda _: self.buy_with(with_lines(next(fees, 500))), [True])
         assert list(world.bank.values()) == [-18]
         assert PROGRAM["question"]["arguments"] == {"amount": [{"cents": 5, "fee": 10}, {"cents": 1, "fee": 2}]}
+
+    def test_a_call_is_refused_until_its_tool_takes_the_approved_arguments_again(self, monkeypatch):
+        monkeypatch.setitem(scenario.SCRIPTS, "buy", [[("refund", [{"cents": 1, "fee": 2}])]])
+        names = ["fee"]
+
+        async def deploy_and_go_back(_cluster, client):
+            async with client.worker(replayed):
+                await has_status(run := await client.agent("ann").start(replayed), "waiting")
+                names.append("charge")
+                assert not (await client.check_runs(replayed))[0].is_safe
+                await client.answer((await anext(client.questions())).id, value=True)
+                with pytest.raises(Exception, match="no longer takes 'fee'"):  # OpenAI's SDK wraps it in its own.
+                    await run.result(timeout_s=60)
+                names.pop()
+                await run.retry()
+                await run.result(timeout_s=60)
+
+        PROGRAM["body"] = lambda _: self.buy_with(with_lines(500, names[-1]))
+        simulate(deploy_and_go_back)
+        assert list(world.bank.values()) == [-3]

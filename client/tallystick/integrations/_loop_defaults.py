@@ -1,87 +1,147 @@
 """Let an approval cover the arguments that the model has left out, including the fields of nested objects.
 
 The question shows their defaults, and the call gets those values even after a deploy. Asking again might never end,
-since a default that is computed at import can differ on each worker.
+since a default that is computed at import can differ on each worker. The run still gets a warning, because a value
+that is passed goes through validators and counts as set, unlike a default.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import dataclass
 from functools import reduce
 from operator import getitem
-from typing import Any, TypeAlias, cast
+from typing import Any, Final, TypeAlias
 
 from tallystick._model.conversion import to_json
-from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, pointer, split_pointer
 from tallystick.errors import Invalid
-from tallystick.runs.notes import BEGUN, Notes
 
 Schema: TypeAlias = Mapping[str, Any]
 """The JSON schema of a tool's parameters, or a part of it."""
 
 Defaults: TypeAlias = dict[str, JSON]
-"""Values by their paths in a call's arguments, such as `fee` or `lines/0/currency`."""
+"""Values by their paths in a call's arguments, such as `/lines/0/currency`."""
+
+_PASSED: Final = "The call passes the earlier value, so check its effect if the tool treats a given value differently"
+_NOT_PASSED: Final = "The call can't pass the earlier value, so check its effect"
 
 
-class ApprovedDefaults:
-    """The defaults in the question of the approval with the given name."""
+@dataclass(frozen=True)
+class ApprovedCall:
+    """A call of a tool, with the schema that the tool had when the approval was asked for and the one it has now."""
 
-    def __init__(self, notes: Notes, approval: str, schema: Schema) -> None:
-        self._notes, self._key, self._schema = notes, digest_of(["approved defaults", approval]), schema
+    tool: str
+    arguments: object
+    earlier: Schema
+    present: Schema
 
-    def add_to(self, arguments: JSON, *, was_asked: bool) -> JSON:
-        """Return the arguments with the defaults that the tool had when the question was first asked."""
-        if not (was_asked or self.stored) and (omitted := defaults_of(arguments, self._schema)):
-            self._notes.add(BEGUN, self._key, {"defaults": omitted})
+    def shown(self) -> Any:
+        """Return the arguments for the question."""
+        defaults = defaults_of(self.arguments, self.earlier).items()
         # In an object that describes an update, a null would look like a request to clear the field.
-        shown = {path: value for path, value in self.stored.items() if value is not None or "/" not in path}
-        return cast("JSON", with_defaults(arguments, shown))
+        shown = {path: value for path, value in defaults if value is not None or path.count("/") == 1}
+        return with_defaults(self.arguments, shown)
 
-    def restore(self, arguments: JSON) -> dict[str, JSON] | None:
-        """Return the arguments with those defaults that have changed since the question, or None if none has."""
-        changed = changed_defaults(self.stored, arguments, self._schema)
-        return with_defaults(arguments, changed) if changed else None
+    def restored(self) -> dict[str, JSON] | None:
+        """Return the arguments with the earlier values of the defaults that have changed, or None if none has."""
+        changed = self._restorable()
+        return with_defaults(self.arguments, changed) if changed else None
 
-    @property
-    def stored(self) -> Defaults:
-        """The defaults that the call would have got when the question was first asked."""
-        note = self._notes.get(BEGUN, self._key)
-        return note.value["defaults"] if note else {}
+    def check_arguments(self) -> None:
+        """Raise `Invalid` if the tool would now ignore one of the arguments."""
+        if lost := _unknown_fields(self.arguments, self.present) - _unknown_fields(self.arguments, self.earlier):
+            raise Invalid(
+                f"tool/{self.tool} no longer takes {_name(min(lost))!r}, which is part of a call that needed an "
+                "approval. Deploy the earlier code and retry the run, or send the message again in a new run",
+                metadata={"loop": ""},
+            )
+
+    def warnings(self, *, is_restored: bool) -> list[str]:
+        """Describe the changed defaults. `is_restored` says whether the tool gets the result of `restored`."""
+        restored, present = self._restorable() if is_restored else {}, _omitted_fields(self.arguments, self.present)
+        texts = {
+            f"the default of {_name(path)!r} in tool/{self.tool} has changed since its approval was asked for. "
+            + (_PASSED if path in restored else _NOT_PASSED)
+            for path, field in _omitted_fields(self.arguments, self.earlier).items()
+            if _defaults_within(field, self.earlier) - _defaults_within(present.get(path), self.present)
+        }
+        return sorted(texts)
+
+    def _restorable(self) -> Defaults:
+        omitted = _omitted_fields(self.arguments, self.present)
+        earlier, present = (defaults_of(self.arguments, each).items() for each in (self.earlier, self.present))
+        return {path: value for path, value in earlier if path in omitted and (path, value) not in present}
+
+
+def schema_text(schema: object) -> str:
+    """Return a schema as it is stored. It may have values that only a text can hold, such as an infinity."""
+    return json.dumps(schema, default=str)
 
 
 def defaults_of(arguments: object, schema: Schema) -> Defaults:
     """Return the defaults that a tool's schema has for the fields that a call leaves out."""
     defaults: Defaults = {}
-    for path, field in _omitted_fields(arguments, schema):
+    for path, field in _omitted_fields(arguments, schema).items():
         if isinstance(field, Mapping) and "default" in field:
             with suppress(Invalid):  # JSON has no infinity, for example.
                 defaults[path] = to_json(field["default"])
     return defaults
 
 
-def changed_defaults(earlier: Defaults, arguments: object, schema: Schema) -> Defaults:
-    """Return the earlier defaults of the omitted fields that now have another default, or none."""
-    omitted, present = dict(_omitted_fields(arguments, schema)), defaults_of(arguments, schema).items()
-    return {path: value for path, value in earlier.items() if path in omitted and (path, value) not in present}
-
-
 def with_defaults(arguments: object, defaults: Defaults) -> Any:
     """Return a copy of a call's arguments that has these values too."""
     result: Any = deepcopy(arguments)
     for path, value in defaults.items():
-        (*outer, name), parent = split_pointer(f"/{path}"), result
-        with suppress(LookupError, TypeError, ValueError):  # A new hook may have rewritten the arguments.
-            for token in outer:
-                parent = parent[int(token) if isinstance(parent, list) else token]
-            parent[name] = value
+        (*outer, name), parent = split_pointer(path), result
+        for token in outer:
+            parent = parent[int(token) if isinstance(parent, list) else token]
+        parent[name] = value
     return result
 
 
-def _omitted_fields(arguments: object, root: Schema) -> Iterator[tuple[str, object]]:
-    """Yield the path and the schema of each field that an object in the arguments lacks."""
+def _name(path: str) -> str:
+    """Return the name of a field. The rest of its path may consist of a user's data."""
+    return split_pointer(path)[-1]
+
+
+def _omitted_fields(arguments: object, root: Schema) -> dict[str, object]:
+    """Return the schemas of the fields that the objects in the arguments lack, by their paths."""
+    return {
+        path + pointer(name): field
+        for path, value, form in _objects(arguments, root)
+        for name, field in (form.get("properties") or {}).items()
+        if name not in value
+    }
+
+
+def _unknown_fields(arguments: object, root: Schema) -> set[str]:
+    return {
+        path + pointer(name)
+        for path, value, form in _objects(arguments, root)
+        if "properties" in form and not form.get("additionalProperties")
+        for name in value.keys() - set(form["properties"] or ())
+    }
+
+
+def _defaults_within(field: object, root: Schema) -> set[tuple[str, str]]:
+    """Return the default of a field. If a factory makes it, return the named defaults of the classes that it has."""
+    found, left, seen = set[tuple[str, str]](), [("", field)], set[int]()
+    while left:
+        name, field = left.pop()
+        if isinstance(field, Mapping) and "default" in field:
+            found.add((name, schema_text(field["default"])))
+        elif id(field) not in seen:
+            seen.add(id(field))
+            left += [each for form in _forms(field, root) for each in (form.get("properties") or {}).items()]
+    return found
+
+
+def _objects(arguments: object, root: Schema) -> Iterator[tuple[str, dict[str, object], Schema]]:
+    """Yield each object in the arguments, between its path and its schema."""
     left: list[tuple[str, object, object]] = [("", arguments, root)]
     while left:
         path, value, schema = left.pop()
@@ -94,7 +154,7 @@ def _omitted_fields(arguments: object, root: Schema) -> Iterator[tuple[str, obje
             form = root if schema is root and "properties" in root else _form_of(value, [*_forms(schema, root)])
             fields, other = form.get("properties") or {}, form.get("additionalProperties")
             left += [(path + pointer(name), item, fields.get(name, other)) for name, item in value.items()]
-            yield from (((path + pointer(name))[1:], field) for name, field in fields.items() if name not in value)
+            yield path, value, form
 
 
 def _forms(schema: object, root: Schema) -> Iterator[Schema]:

@@ -39,7 +39,7 @@ from tallystick.integrations._loop_changes import (
     check_before_approval,
     check_replaced_steps,
 )
-from tallystick.integrations._loop_defaults import ApprovedDefaults, Schema
+from tallystick.integrations._loop_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations._loop_ends import LoopEnd, ending_in_order, is_cut_for_good
 from tallystick.integrations._loop_races import take_count
 from tallystick.integrations._moved_keys import has_taken_key
@@ -402,9 +402,27 @@ class Loop:
         asked = self._stored(f"approval/{tool}", place)
         return bool(asked and asked.step and not asked.step.is_completed)
 
-    def defaults(self, place: JSON, tool: str, schema: Schema) -> ApprovedDefaults:
-        """Return the defaults that the approval of a call covers."""
-        return ApprovedDefaults(_scope().run.replay.notes, self._first_name(f"approval/{tool}", place), schema)
+    def restored_arguments(self, place: JSON, tool: str, arguments: JSON, schema: Schema) -> dict[str, JSON] | None:
+        """Return the arguments that give a call its approved defaults, or None if the model's own will do.
+
+        Raises:
+            Invalid: the tool no longer takes one of the arguments.
+        """
+        call = self._approved_call(place, tool, arguments, schema)
+        if call.earlier == schema or self.replays_result(f"tool/{tool}", place):
+            return None
+        call.check_arguments()
+        for warning in call.warnings(is_restored=True):
+            _scope().run.replay.notes.warn(warning)
+        return call.restored()
+
+    def _approved_call(
+        self, place: JSON, tool: str, arguments: JSON, schema: Schema, *, is_new: bool = False
+    ) -> ApprovedCall:
+        notes, key = _scope().run.replay.notes, digest_of(["schema", self._first_name(f"approval/{tool}", place)])
+        if (note := notes.get(BEGUN, key)) is None and is_new:
+            note = notes.add(BEGUN, key, {"schema": schema_text(schema)})
+        return ApprovedCall(tool, arguments, json.loads(note.value["schema"]) if note else schema, schema)
 
     def replays_result(self, label: str, place: JSON) -> bool:
         """Return whether the next call at this place will get a stored result."""
@@ -442,15 +460,17 @@ class Loop:
         if not (made or notes.get(KEPT, digest_of(name))) and self.tool_calls.was_refused(f"approval/{tool}", place):
             return False
         keeps_approval = notes.get(KEPT, digest_of(self._first_name(f"approval/{tool}", place)))
-        with_defaults = self.defaults(place, tool, schema).add_to
+        approved = self._approved_call(place, tool, arguments, schema, is_new=not was_asked)
+        if is_dry_run() and self.awaits_approval(place, tool):
+            approved.check_arguments()
+        shown = approved.shown()
         if not (was_asked or keeps_approval or is_hosted) and (kept := await self._kept_call(f"tool/{tool}", place)):
-            was_approved = notes.get(BEGUN, _approval_key(kept, with_defaults(arguments, was_asked=False)))
+            was_approved = notes.get(BEGUN, _approval_key(kept, shown))
             if was_approved or _scope().run.replay.has_result(kept):
                 _scope().record_call(kept)  # The call may wait for other approvals, whose checks must not find it.
                 return True
         if notes.get(KEPT, digest_of(name)) or any(each.value["new"] == name for each in notes.of_kind(DIVERGED)):
             self._repeats.add(str(place))
-        shown = with_defaults(arguments, was_asked=was_asked)
         asked = self._stored(f"approval/{tool}", place)
         was_answered = bool(asked and asked.step and asked.step.is_completed)
         stores_begin = bool(self.options and self.options.tool.limit) and not is_hosted

@@ -5,8 +5,9 @@ import math
 
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
-from pydantic import BaseModel
+from pydantic import BaseModel, create_model
 
+import tallystick
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.langgraph.test_added_guards import Paying, agents, middleware
 from tests.integrations.langgraph.test_run_graph import answer_next, chat, deploy
@@ -65,6 +66,33 @@ def test_an_approved_call_gets_its_earlier_default_or_a_warning(mode, new, revie
             await answer_next(client, run, decision if mode else {"decisions": [decision]})
             await run.result(timeout_s=60)
         assert paid == expected
-        assert ["'amount'" in each for each in (await run.info()).warnings] == [True] * paid.count(500)
+        is_passed = [amount == 10 for amount in paid if amount in (10, 500) and new == 500]
+        assert ["passes the earlier value" in each for each in (await run.info()).warnings] == is_passed
 
     simulate(scenario)
+
+
+def test_a_call_is_refused_until_its_tool_takes_the_approved_arguments_again():
+    paid = []
+
+    def deploy_with(name):
+        async def pay(options: create_model("Options", **{name: (bool, False)})) -> None:
+            """Pay."""
+            paid.append(options.model_dump())
+
+        deploy(agents.create_agent(Paying(), [pay], middleware=[middleware.HumanInTheLoopMiddleware({"pay": True})]))
+
+    async def scenario(_cluster, client):
+        deploy_with("dry_run")
+        async with client.worker(chat):
+            await has_status(run := await client.agent("ann").start(chat, "Pay."), "waiting")
+            deploy_with("preview")
+            await answer_next(client, run, {"decisions": [edit(options={"dry_run": True})]})
+            with pytest.raises(tallystick.Invalid, match="no longer takes 'dry_run'"):
+                await run.result(timeout_s=60)
+            deploy_with("dry_run")
+            await run.retry()
+            await run.result(timeout_s=60)
+
+    simulate(scenario)
+    assert paid == [{"dry_run": True}]

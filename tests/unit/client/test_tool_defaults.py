@@ -3,9 +3,9 @@
 from typing import Literal
 
 import pytest
-from pydantic import BaseModel, create_model
+from pydantic import BaseModel, Field, create_model
 
-from tallystick.integrations._loop_defaults import defaults_of, with_defaults
+from tallystick.integrations._loop_defaults import ApprovedCall, defaults_of, with_defaults
 
 
 class Card(BaseModel):
@@ -62,4 +62,14 @@ def test_a_call_gets_the_same_defaults_as_from_pydantic(annotation, given):
     ids=["anything", "cycle", "missing", "ambiguous"],
 )
 def test_an_object_of_an_unknown_class_gets_no_defaults(field):
-    assert defaults_of({"given": {}}, {"properties": {"given": field, "fee": {"default": 5}}}) == {"fee": 5}
+    assert defaults_of({"given": {}}, {"properties": {"given": field, "fee": {"default": 5}}}) == {"/fee": 5}
+
+
+@pytest.mark.parametrize("currency", ["EUR", "USD"])
+def test_a_default_that_changes_behind_a_factory_gives_a_warning(currency):
+    def schema(default):
+        money = create_model("Money", currency=(str, default))
+        return create_model("Tool", price=(money, Field(default_factory=money))).model_json_schema()
+
+    call = ApprovedCall("pay", {}, schema("EUR"), schema(currency))
+    assert ["'price'" in each for each in call.warnings(is_restored=True)] == [True] * (currency == "USD")

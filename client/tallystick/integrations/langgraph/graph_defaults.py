@@ -1,7 +1,7 @@
 """Give an approved call the defaults that its tool had when the question was asked.
 
-An `edit` decision is the only public way to change such a call. Where that isn't possible, the run gets a warning. A
-refusal would also fail unchanged programs, since a default that is computed at import can differ on each worker.
+An `edit` decision is the only public way to change such a call. Where that isn't possible, there is only a warning.
+A refusal would also fail unchanged programs, since a default that is computed at import can differ on each worker.
 """
 
 from __future__ import annotations
@@ -15,17 +15,14 @@ from langgraph.pregel import Pregel
 from pydantic import BaseModel
 
 from tallystick.errors import Invalid
-from tallystick.integrations._loop_defaults import Defaults, Schema, changed_defaults, defaults_of, with_defaults
+from tallystick.integrations._loop_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations.langgraph.graph_approvals import is_asked_per_call
 from tallystick.integrations.langgraph.interrupts import tools_in
 from tallystick.runs.questions import Question, check_answer
 from tallystick.runs.scope import Scope
 
 ToolSchemas: TypeAlias = dict[str, str]
-"""The schemas of tools by their paths, which consist of the names of their subgraphs and their own name.
-
-They are stored as text, since they may have values that a step can't return, such as an infinity.
-"""
+"""The schemas of tools by their paths, which consist of the names of their subgraphs and their own name."""
 
 
 class GraphDefaults(BaseCallbackHandler):
@@ -50,37 +47,42 @@ class GraphDefaults(BaseCallbackHandler):
     def present(self, ns: str, request: object) -> ToolSchemas:
         """Return the schemas of the tools that the value of an interrupt asks about."""
         paths = [_path(ns, call["name"]) for call in _calls_in(request)]
-        return {path: json.dumps(self._schema(path), default=str) for path in paths}
+        return {path: schema_text(self._schema(path)) for path in paths}
 
     def add_to(self, answer: Any, ns: str, request: object, question: Question) -> object:
-        """Return an answer that also passes the changed defaults, as far as its question allows such edits."""
-        if not ((calls := _calls_in(request)) and question.response_schema):
-            return answer
+        """Return an answer that also passes the changed defaults, as far as its question allows such edits.
+
+        Raises:
+            Invalid: a tool no longer takes one of the approved arguments.
+        """
         is_single = is_asked_per_call(request)
-        for at, call in enumerate(calls):
+        for at, asked in enumerate(_calls_in(request)):
             # The interrupt of a custom node may take other answers than the middleware does.
-            with suppress(Invalid, LookupError, TypeError):
+            with suppress(LookupError, TypeError):
                 decisions = [answer] if is_single else list(answer["decisions"])
-                kind, name = decisions[at]["type"], call["name"]
-                given = (decisions[at]["edited_action"] if kind == "edit" else call)["args"]
-                if kind in ("approve", "edit") and (missing := self._missing(_path(ns, name), given)):
-                    action = {"name": name, "args": with_defaults(given, missing)}
-                    decisions[at] = {"type": "edit", "edited_action": action}
-                    answer = check_answer(question, decisions[at] if is_single else {**answer, "decisions": decisions})
+                if (kind := decisions[at]["type"]) not in ("approve", "edit"):
+                    continue
+                given = (decisions[at]["edited_action"] if kind == "edit" else asked)["args"]
+                (call := self._call(ns, asked["name"], given)).check_arguments()
+                if question.response_schema and (restored := call.restored()):
+                    decisions[at] = {"type": "edit", "edited_action": {"name": call.tool, "args": restored}}
+                    edited = decisions[at] if is_single else {**answer, "decisions": decisions}
+                    with suppress(Invalid):
+                        answer = check_answer(question, edited)
+                        self._warn(call, is_restored=True)
         return answer
 
     def on_tool_start(self, serialized: dict[str, Any], *_: Any, **event: Any) -> None:
         ns, tool = (event.get("metadata") or {}).get("langgraph_checkpoint_ns", ""), serialized.get("name", "")
-        for name in self._missing(_path(ns, tool), event.get("inputs") or {}):
-            warning = (
-                f"the default of {name!r} in tool/{tool} has changed since its approval was asked for, and the call "
-                "got the new value. Check its effect"
-            )
+        if _path(ns, tool) in self.asked:
+            self._warn(self._call(ns, tool, event.get("inputs") or {}), is_restored=False)
+
+    def _warn(self, call: ApprovedCall, *, is_restored: bool) -> None:
+        for warning in call.warnings(is_restored=is_restored):
             self._run.loop.call_soon_threadsafe(self._run.replay.notes.warn, warning)
 
-    def _missing(self, path: str, given: object) -> Defaults:
-        omitted = defaults_of(given, json.loads(self.asked[path])) if path in self.asked else {}
-        return changed_defaults(omitted, given, self._schema(path)) if omitted else {}
+    def _call(self, ns: str, tool: str, arguments: object) -> ApprovedCall:
+        return ApprovedCall(tool, arguments, json.loads(self.asked[path := _path(ns, tool)]), self._schema(path))
 
     def _schema(self, path: str) -> Schema:
         with suppress(Exception):  # The tool may be unknown here, or have no JSON schema.

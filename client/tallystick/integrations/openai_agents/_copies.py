@@ -317,9 +317,10 @@ class DurableCopies:
         place = self._places[context.tool_call_id]
         if self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
             return REFUSED
-        defaults = self.loop.defaults(place, tool.name, tool.params_json_schema)
-        if defaults.stored and (restored := defaults.restore(json.loads(arguments or "{}"))):
-            arguments = json.dumps(restored)
+        with suppress(json.JSONDecodeError):  # The tool reports that to the model.
+            given = json.loads(arguments or "{}")
+            if restored := self.loop.restored_arguments(place, tool.name, given, tool.params_json_schema):
+                arguments = json.dumps(restored)
         set_output = self._keep_call(place, context.tool_call)
 
         def fill_in(stored: dict[str, Any]) -> None:

@@ -50,12 +50,13 @@ async def run_agent(
     Outside a run, this is just `Runner.run`.
 
     The question also shows the defaults that the tool's JSON schema has for omitted parameters. The call gets those
-    values, even if a deploy has changed them since. That includes the fields of a nested object, unless it could be
-    any of several classes in a union. It doesn't cover a default of None, which the SDK removes from a strict schema.
+    values, with a warning, even if a deploy has changed them since. That includes the fields of a nested object, unless
+    it could be any of several classes in a union. If the tool no longer takes an approved argument, the run fails.
+    A default of None isn't covered, since the SDK removes it from a strict schema.
 
     If a deploy changes the agent's name or the key after the session has got the turn, the model is called again, but
-    the session keeps only the saved turn. If the input or the context has changed too, or a tool is called again, the
-    session gets both turns, and the run has a warning.
+    the session keeps only the saved turn. The run has a warning if the new answer differs. If the input or the context
+    has changed too, or a tool is called again, the session gets both turns, also with a warning.
 
     If a turn is cut off, an answer that output guardrails have yet to pass is neither saved nor left in the run's
     output. A final answer that comes from a tool, as with `stop_on_first_tool`, isn't in the output, so `emit` it.

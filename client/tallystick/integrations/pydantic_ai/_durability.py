@@ -106,8 +106,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     `bot.run(text, metadata={"tallystick_key": ticket})`. Outside a run, this capability changes nothing.
 
     The question also shows the defaults that the tool's JSON schema has for omitted parameters. The call gets those
-    values, even if a deploy has changed them since. That includes the fields of a nested object, unless it could be
-    any of several classes in a union.
+    values, with a warning, even if a deploy has changed them since. That includes the fields of a nested object, unless
+    it could be any of several classes in a union. If the tool no longer takes an approved argument, the run fails.
 
     If a turn is cut off, a reply that hooks or validators have yet to pass is withdrawn from the output and isn't
     saved. Any `Hooks` object counts as such a check. An answer from an output tool isn't in the output, so `emit` it.
@@ -422,10 +422,8 @@ async def _approve(
     if not await loop.approve(place, tool, arguments, schema, is_blocked=is_blocked):
         text = loop.refusal_text(place)
         return False if text == _loops.DECLINED else ToolDenied(text)
-    restored = loop.defaults(place, tool, schema).restore(arguments)
-    if not restored or loop.replays_result(f"tool/{tool}", place):  # A finished call must not fail a new validation.
-        return True
-    return ToolApproved(override_args=restored)
+    restored = loop.restored_arguments(place, tool, arguments, schema)
+    return ToolApproved(override_args=restored) if restored else True
 
 
 @contextmanager
