@@ -61,7 +61,7 @@ class ApprovedCall:
             )
 
     def warnings(self, *, is_restored: bool) -> list[str]:
-        """Describe the changed defaults. `is_restored` says whether the tool gets the result of `restored`."""
+        """Describe changed defaults and new fields. With `is_restored`, the tool gets the result of `restored`."""
         restored, present = self._restorable() if is_restored else {}, _omitted_fields(self.arguments, self.present)
         texts = {
             f"the default of {_name(path)!r} in tool/{self.tool} has changed since its approval was asked for. "
@@ -69,6 +69,11 @@ class ApprovedCall:
             for path, field in _omitted_fields(self.arguments, self.earlier).items()
             if _defaults_within(field, self.earlier) - _defaults_within(present.get(path), self.present)
         }
+        arguments = with_defaults(self.arguments, restored)
+        texts.update(
+            f"tool/{self.tool} requires {_name(path)!r} now, so check whether it has rejected the approved call"
+            for path in _missing_fields(arguments, self.present) - _missing_fields(arguments, self.earlier)
+        )
         return sorted(texts)
 
     def _restorable(self) -> Defaults:
@@ -85,8 +90,10 @@ def schema_text(schema: object) -> str:
 def defaults_of(arguments: object, schema: Schema) -> Defaults:
     """Return the defaults that a tool's schema has for the fields that a call leaves out."""
     defaults: Defaults = {}
+    # An unknown name may be an alias for any of the fields that its object seems to lack.
+    unclear = {path.rpartition("/")[0] for path in _unknown_fields(arguments, schema, with_extras=True)}
     for path, field in _omitted_fields(arguments, schema).items():
-        if isinstance(field, Mapping) and "default" in field:
+        if isinstance(field, Mapping) and "default" in field and path.rpartition("/")[0] not in unclear:
             with suppress(Invalid):  # JSON has no infinity, for example.
                 defaults[path] = to_json(field["default"])
     return defaults
@@ -118,11 +125,19 @@ def _omitted_fields(arguments: object, root: Schema) -> dict[str, object]:
     }
 
 
-def _unknown_fields(arguments: object, root: Schema) -> set[str]:
+def _missing_fields(arguments: object, root: Schema) -> set[str]:
+    """Return the paths of the required fields that are left out. A strict schema requires even those with defaults."""
+    objects = _objects(arguments, root)
+    required = {path + pointer(name) for path, _, form in objects for name in form.get("required") or ()}
+    omitted = _omitted_fields(arguments, root).items()
+    return required & {path for path, field in omitted if not (isinstance(field, Mapping) and "default" in field)}
+
+
+def _unknown_fields(arguments: object, root: Schema, *, with_extras: bool = False) -> set[str]:
     return {
         path + pointer(name)
         for path, value, form in _objects(arguments, root)
-        if "properties" in form and not form.get("additionalProperties")
+        if "properties" in form and (with_extras or not form.get("additionalProperties"))
         for name in value.keys() - set(form["properties"] or ())
     }
 

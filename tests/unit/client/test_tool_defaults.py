@@ -73,3 +73,15 @@ def test_a_default_that_changes_behind_a_factory_gives_a_warning(currency):
 
     call = ApprovedCall("pay", {}, schema("EUR"), schema(currency))
     assert ["'price'" in each for each in call.warnings(is_restored=True)] == [True] * (currency == "USD")
+
+
+def test_no_default_hides_a_value_that_was_given_under_an_alias():
+    earlier, present = ({"properties": {"amount": {"default": each}}} for each in (10, 20))
+    call = ApprovedCall("pay", {"total": 900}, earlier, present)
+    assert (call.shown(), call.restored()) == ({"total": 900}, None)
+
+
+@pytest.mark.parametrize(("field", "warns"), [({}, True), ({"default": 1}, False)])
+def test_a_new_required_field_gives_a_warning(field, warns):
+    call = ApprovedCall("pay", {}, {"properties": {}}, {"properties": {"tax": field}, "required": ["tax"]})
+    assert ["requires 'tax'" in each for each in call.warnings(is_restored=True)] == [True] * warns
