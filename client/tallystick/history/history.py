@@ -170,6 +170,9 @@ class History:
         `increment`, the increments are added up, unless you pass `resolve` and the two counts differ, or more than
         64,000 mutations would have to be searched.
 
+        If you delete a merged value and then undo its merge, the next merge brings that value back. It stays deleted
+        if the other branch has merged this one between that merge and its undo.
+
         Reverting a merge that is not the newest counts as an ordinary change, which later merges keep and carry to
         other branches. If two branches are merged into each other simultaneously more than eight times in a row, the
         next merge may report conflicts that neither side caused.

@@ -123,6 +123,7 @@ class MergeClient:
 class Branch:
     """The changes that a branch has after each of its mutations, as the causes of the original ones."""
 
+    name: str
     known: list[frozenset[str]] = field(default_factory=lambda: [frozenset()])
 
     @property
@@ -130,6 +131,8 @@ class Branch:
         """The state that these changes lead to."""
         changes = [change.partition(":")[::2] for change in self.known[-1]]
         deleted = {item for kind, item in changes if kind == "delete"}
+        late = [item.partition(" after ") for kind, item in changes if kind == "undone delete"]
+        deleted |= {item for item, _, merge in late if merge in self.known[-1]}
         count = sum(kind == "count" for kind, _ in changes)
         items = {item: 1 for kind, item in changes if kind == "add" and item not in deleted}
         return {"items": items, **({"n": count} if count else {})}
@@ -141,15 +144,23 @@ class Branch:
             known = self._without(inner.takes_back.first, inner.takes_back.last)
         elif inner.merged is not None:
             known |= branches[inner.merged.branch].known[inner.merged.seq]
+            known |= {self._merge_name(len(self.known))}
         elif mutation.cause.startswith(("add:", "delete:", "count:")):
             known |= {mutation.cause}
         self.known.append(known)
 
     def _without(self, first: int, last: int) -> frozenset[str]:
-        """Return the changes without those that some mutations brought, and without deletions of items among them."""
+        """Return the changes without those that some mutations brought, and without deletions of items among them.
+
+        Those deletions count again if the merge itself returns, which it does once the other branch has merged it back.
+        """
         brought = self.known[last] - self.known[first - 1]
         gone = {change.replace("add:", "delete:") for change in brought if change.startswith("add:")}
-        return self.known[-1] - brought - gone
+        undone = {f"undone {change} after {self._merge_name(last)}" for change in gone & self.known[-1] - brought}
+        return (self.known[-1] - brought - gone) | undone
+
+    def _merge_name(self, seq: int) -> str:
+        return f"merge:{self.name}-{seq}"
 
 
 async def broken(cluster: SimCluster, records: MergeRecords, living: Sequence[str]) -> list[str]:
@@ -168,7 +179,7 @@ async def broken(cluster: SimCluster, records: MergeRecords, living: Sequence[st
 
 
 def _expected(logs: dict[str, list[DecidedMutation]]) -> dict[str, dict[str, object]]:
-    branches = {branch: Branch() for branch in logs}
+    branches = {branch: Branch(branch) for branch in logs}
     for branch, mutation in sorted(_in_order(logs), key=lambda each: (each[1].revision.position, each[0])):
         branches[branch].follow(mutation, branches)
     return {branch: each.state for branch, each in branches.items()}
