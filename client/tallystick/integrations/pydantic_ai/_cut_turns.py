@@ -23,6 +23,11 @@ def last_cut(caller: Scope, conversation_id: str) -> str:
     return _last_cuts.get(caller, {}).get(conversation_id, "")
 
 
+def set_last_cut(caller: Scope, conversation_id: str, key: str) -> None:
+    """Set what `last_cut` returns."""
+    _last_cuts.setdefault(caller, {})[conversation_id] = key
+
+
 def was_cut(caller: Scope, turn: Conversation) -> bool:
     """Return whether this run has begun to save a part of a turn's new messages."""
     note = caller.run.replay.notes.get(BEGUN, digest_of(["cut turns", turn.conversation_id]))
@@ -48,7 +53,7 @@ async def save_rest(
                 entries.extend(await store.save(newest, scope=scope))
         return None
 
-    first = _last_cuts.setdefault(caller, {})[name] = next(iter(replies))
+    set_last_cut(caller, name, first := next(iter(replies)))
     note = notes.get(BEGUN, note_key := digest_of(["cut turns", name]))
     if first not in (turns := note.value["turns"] if note else []):
         notes.replace(BEGUN, note_key, {"turns": [*turns, first]})

@@ -190,6 +190,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             return None
         name = f"{kind} {scope.run.name} {scope.inside} {self.name}"
         name += "".join(each.race for each in contestants_in(scope))  # A replayed loser may not take its count.
+        if (turn := OPEN_TURN.get()) and turn.place and turn.place.scope is scope:  # Nor may a cancelled turn.
+            name += turn.place.id
         return durable.conversation_id_from_run_id(f"{name} {scope.counts.next(name)}")
 
     def get_wrapper_model(self, model: Model) -> Model | None:
@@ -212,6 +214,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         if not self.in_durable_context:
             return await super().wrap_run(ctx, handler=handler)
         around, key = _RUNNING.get(), (ctx.metadata or {}).get(_KEY)
+        if (turn := OPEN_TURN.get()) and turn.place:
+            turn.place.check_key(self.name, str(key))
         how, options = f'metadata={{"{_KEY}": ...}}', self._loop_options.inheriting()
         with open_loop(
             self.name, key, how, task=_CALLER.get(), prompt=ctx.prompt, context=ctx.deps, options=options
@@ -223,7 +227,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                     result = await super().wrap_run(ctx, handler=handler)
             except asyncio.CancelledError:
                 running.withdraw_unchecked()
-                if (turn := OPEN_TURN.get()) and any(each.run_id == ctx.run_id for each in turn.new_messages()):
+                if turn and any(each.run_id == ctx.run_id for each in turn.new_messages()):
                     turn.complete = partial(_complete, turn, running)
                 raise
             except UnexpectedModelBehavior as error:

@@ -41,6 +41,7 @@ from tallystick.integrations._loops import SCOPES_WITH_LOOPS
 from tallystick.integrations._values import pack, unpack, unpack_all
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, save_rest, was_cut
 from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row
+from tallystick.runs.identity import call_digest
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 
@@ -124,7 +125,11 @@ class TallystickConversationStore(Connected, ConversationStore):
         """
         from tallystick.integrations.pydantic_ai._turns import open_turn
 
-        return open_turn(self, conversation_id, scope)
+        def digests(caller: Scope) -> list[str]:
+            identity = self._identity(caller, conversation_id)
+            return [call_digest(label, caller.inside, identity) for label in (_READ, _SAVE)]
+
+        return open_turn(self, conversation_id, scope, digests)
 
     async def read_record(self, conversation_id: str) -> ConversationRecord | None:
         """Return the record of a conversation; None if there is none."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, Literal, TypeAlias
 
 from pydantic_ai import Conversation, capture_run_conversation
@@ -16,7 +17,10 @@ from pydantic_ai.messages import ModelMessage, ModelResponse, ToolReturnPart, re
 from tallystick.integrations._loop_ends import saves_cut_turn
 from tallystick.integrations._loops import NO_RESULT, Loop, is_cancelled
 from tallystick.integrations.pydantic_ai._cut_turns import save_rest
+from tallystick.integrations.pydantic_ai._turn_places import TurnPlace
 from tallystick.runs.current import CURRENT
+from tallystick.runs.scope import Scope
+from tallystick.workflows.execution import execution_of
 
 Outcome: TypeAlias = tuple[Any, Literal["success", "failed", "denied", "interrupted"]]
 """The `content` and the `outcome` of a tool's result."""
@@ -27,6 +31,7 @@ class OpenTurn:
     """What a block of `store.turn` would save after a cancel.
 
     Attributes:
+        place: None outside a workflow and its tools.
         complete: sets the attributes below once the agent has stopped.
         loop: that of the agent, if the cancel has reached it.
         reply: the model's complete answer, which the agent may not have got before that cancel.
@@ -35,6 +40,7 @@ class OpenTurn:
     """
 
     new_messages: Callable[[], list[ModelMessage]]
+    place: TurnPlace | None
     complete: Callable[[], Awaitable[None]] | None = None
     loop: Loop | None = None
     reply: ModelResponse | None = None
@@ -57,22 +63,30 @@ OPEN_TURN: Final[ContextVar[OpenTurn | None]] = ContextVar("tallystick_turn", de
 
 
 @asynccontextmanager
-async def open_turn(store: ConversationStore, conversation_id: str, scope: str | None) -> AsyncIterator[Conversation]:
+async def open_turn(
+    store: ConversationStore, conversation_id: str, scope: str | None, digests: Callable[[Scope], list[str]]
+) -> AsyncIterator[Conversation]:
     """See `TallystickConversationStore.turn`."""
 
     def new_messages() -> list[ModelMessage]:
         made = captured.conversation
         return made.messages[made.new_message_index :] if made and made.conversation_id == conversation_id else []
 
-    with capture_run_conversation() as captured:
+    caller, place = CURRENT.get(), None
+    if caller and caller.may_suspend and (execution := execution_of(caller)):
+        place = TurnPlace(caller, execution, conversation_id)
+    with (
+        place.entered(partial(digests, caller)) if caller and place else nullcontext(),
+        capture_run_conversation() as captured,
+    ):
         around = OPEN_TURN.get()
-        OPEN_TURN.set(opened := OpenTurn(new_messages))
+        OPEN_TURN.set(opened := OpenTurn(new_messages, place))
         try:
             yield await store.load(conversation_id, scope=scope) or Conversation(conversation_id=conversation_id)
         except asyncio.CancelledError:
             if opened.complete:
                 await opened.complete()
-            caller, messages = CURRENT.get(), opened.with_reply()
+            messages = opened.with_reply()
             has_calls = any(each.kind == "response" and each.tool_calls for each in messages)
             has_answer = any(each.kind == "response" and each.state == "complete" for each in messages[-1:])
             is_needed = has_calls or (has_answer and is_cancelled(caller))
