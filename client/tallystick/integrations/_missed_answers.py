@@ -30,6 +30,7 @@ class MissedAnswers:
         self._due = defaultdict[str, dict[str, _Counts]](dict)
         """The questions by the id of their tool's or task's scope, and the interrupts by the name of their task."""
         self._calls = defaultdict[str, dict[str, set[str]]](dict)
+        self._unused_yeses = defaultdict[str, set[str]](set)
 
     async def load(self) -> None:
         """Read the answers to the questions that earlier executions have left open."""
@@ -47,6 +48,7 @@ class MissedAnswers:
                     continue
                 with suppress(NotFound):  # The question was withdrawn.
                     if await people.wait(run.agent[1], asked["id"], 0) is True:
+                        self._unused_yeses[asked["owner"]].add(asked["call"])
                         continue
                 self._due[asked["owner"]][asked["call"]] = asked["before"]
                 if asked["steps"] and not is_missed:  # The answer stays due if its step now ends without it.
@@ -88,12 +90,18 @@ class MissedAnswers:
 
     def _note_question(self, owner: Scope, caller: str, action: Action) -> None:
         due, notes, steps = self._due[owner.id], self._notes, action.scope.chain[len(owner.chain) :]
+        self._unused_yeses[owner.id].discard(action.name)
         if due.pop(action.name, None):
             notes.withdraw(filter(None, [notes.get(BEGUN, digest_of(["missed", action.name]))]))
         elif not notes.get(BEGUN, key := digest_of([ASK, action.name])):
             if due.pop(replaced := next(iter(due), ""), None):  # It may only have another text.
                 text = f"{caller} asks another question than before. Check if it has ignored a no"
                 notes.warn(text, key)
+            if len(self._unused_yeses[owner.id]) > 1:  # A deploy that rewords the question leaves only one.
+                notes.warn(
+                    f"{caller} asks a new question after each yes. If the question has a value that differs each "
+                    "time, such as an argument's id from a default_factory, make that value in a step"
+                )
             value = {
                 "asked_in": self._step.id,
                 "owner": owner.id,
