@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -56,10 +56,12 @@ def ending_in_order(scope: Scope, loop_id: JSON) -> Iterator[None]:
     note = replay.notes.get(BEGUN, key)
     with scope.order.ending_before(note.value["calls"] if note else ()):
         yield
-    # A race stores its winner, and so has an order of its own.
-    calls = (each for each in execution.cancellation.progress.open.values() if not each.contestants)
+    own = set(contestants_in(scope))  # Of any other race only the end is held back, which can't change its winner.
+    calls = (each for each in execution.cancellation.progress.open.values() if own.issuperset(each.contestants))
+    own_races = {each.race for each in own}
+    ends = (end for race, (end, outer) in scope.order.open_races.items() if race not in own_races and outer <= own)
     overtaken = (each.key for each in calls if not replay.has_result(each.name))
-    if not note and (keys := [*islice(overtaken, _OVERTAKEN_CALLS)]):
+    if not note and (keys := [*islice(chain(overtaken, ends), _OVERTAKEN_CALLS)]):
         replay.notes.add(BEGUN, key, {"calls": keys})
 
 

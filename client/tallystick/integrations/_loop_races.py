@@ -6,8 +6,9 @@ The race isn't part of a loop's identity, so that a deploy can add a deadline to
 from __future__ import annotations
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.contestants import Contestant
-from tallystick.runs.notes import BEGUN
+from tallystick.errors import Invalid
+from tallystick.runs.contestants import Contestant, contestants_in
+from tallystick.runs.notes import BEGUN, WINNER
 from tallystick.runs.scope import Scope
 
 
@@ -15,8 +16,10 @@ def take_count(scope: Scope, digest: str, kind: str, loop_key: str, contestants:
     """Return the count of the next loop, or 0 if its loser hadn't come so far before, and so can make no call."""
     notes, running = scope.run.replay.notes, [each for each in contestants if not each.is_stopped]
     races = [each.race for each in running]
+    for each in contestants_in(scope):
+        each.loops.add(digest)
     while True:
-        note = notes.get(BEGUN, key := digest_of(["races", scope.id, digest, scope.counts.lowest_free(digest)]))
+        note = notes.get(BEGUN, key := _note_key(scope, digest))
         stored = note.value["races"] if note else []
         if not any(each in scope.asked and each not in races for each in stored):
             break
@@ -27,6 +30,26 @@ def take_count(scope: Scope, digest: str, kind: str, loop_key: str, contestants:
         loop = [scope.id, digest_of(kind), digest_of([loop_key, scope.counts.lowest_free(digest)])]
         notes.replace(BEGUN, key, {"races": races, "loop": loop})
     return scope.counts.next(digest)
+
+
+def check_race(scope: Scope, digest: str, name: str, contestants: tuple[Contestant, ...]) -> None:
+    """Raise `Invalid` if a loop with a key has changed places with one in a parallel race, and so would run again."""
+    notes, own = scope.run.replay.notes, {each.race for each in contestants_in(scope)}
+    note = notes.get(BEGUN, _note_key(scope, digest))
+    if not (contestants and note and (others := set(note.value["races"]) - own)):
+        return
+    winners = [notes.get(WINNER, each.race) for each in contestants if not (each.has_lost or each.is_stopped)]
+    was_for_others = any(each and digest not in each.value.get("loops", [digest]) for each in winners)
+    if was_for_others or not others.isdisjoint(scope.order.open_races):
+        raise Invalid(
+            f"agent {name!r} is run in another race than before, so its turn could happen twice. In parallel tasks, "
+            "give each race a different key, as in agent.first(key, ...). Keep the races of stored runs unchanged",
+            metadata={"field": "key", "loop": name},
+        )
+
+
+def _note_key(scope: Scope, digest: str) -> str:
+    return digest_of(["races", scope.id, digest, scope.counts.lowest_free(digest)])
 
 
 def loops_of_other_races(scope: Scope, contestants: tuple[Contestant, ...]) -> set[tuple[str, ...]]:

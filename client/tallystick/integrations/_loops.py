@@ -41,7 +41,7 @@ from tallystick.integrations._loop_changes import (
 )
 from tallystick.integrations._loop_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations._loop_ends import LoopEnd, ending_in_order, is_cut_for_good
-from tallystick.integrations._loop_races import take_count
+from tallystick.integrations._loop_races import check_race, take_count
 from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.integrations._ported_loops import PortCheck
 from tallystick.integrations._uncounted_calls import note_durable_loop, setting, watching_calls
@@ -593,6 +593,8 @@ def open_loop(
     around = cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get())
     is_in_hook = any(each.scope is scope for each in around)  # The frameworks make tasks for hooks and guardrails.
     contestants = contestants_in(scope) if is_in_hook else contestants_of(scope, task)
+    if key:
+        check_race(scope, digest, name, contestants)
     first = scope.counts.lowest_free(digest)
     count, series = take_count(scope, digest, kind, key, contestants), None
     if task and not key:

@@ -127,6 +127,7 @@ class Contestant:
         caller: the task that awaits its race.
         has_lost: an earlier execution has stored another winner.
         calls: by their keys.
+        loops: for each loop of a framework's agent that it has begun, the digest of the agent's name and the key.
         is_past_replay: set when it has ended, or makes a call that has no stored outcome.
         waiting_calls: the number of its calls that wait for the rivals to catch up.
         received: its last message, until it asks for the next one.
@@ -150,6 +151,7 @@ class Contestant:
         self.caller: Final = asyncio.current_task()
         self.has_lost: Final = has_lost
         self.calls: Final[dict[str, MadeCall]] = {}
+        self.loops: Final[set[str]] = set()
         self.is_past_replay: Final = asyncio.Event()
         self.loose_ends: Final = LooseEnds(scope.run.replay)
         self.is_stopped = False

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Coroutine, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
 
@@ -13,11 +14,14 @@ from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.contestants import Contestant, contestants_around, contestants_in
 from tallystick.runs.dry_runs import is_dry_run
+from tallystick.runs.equal_questions import call_key
+from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.notes import WINNER
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
 FIRST: Final = "agent.first"
+_END: Final = f"{FIRST}.winner"
 
 _Coroutines: TypeAlias = Mapping[str, Coroutine[Any, Any, Any]]
 
@@ -44,14 +48,23 @@ async def first(key: str, coroutines: _Coroutines) -> tuple[str, Any]:
     run.replay.has_races = True
     race = _Race(scope, race_key, coroutines, to_replay, has_begun=begin in run.replay.stored.by_name)
     try:
-        name, task = await race.run()
-        await run.call(scope, f"{FIRST}.winner", race_key, lambda call: keep(call, name))
+        with _ending_in_order(scope, race_key):
+            name, task = await race.run()
+            await run.call(scope, _END, race_key, lambda call: keep(call, name))
     except asyncio.CancelledError:
         race.put_back_messages()
         raise
     finally:
         race.set_outer_turns(math.inf)
     return name, task.result()
+
+
+def _ending_in_order(scope: Scope, race: str) -> AbstractContextManager[None]:
+    """Let later outcomes wait for a finished race with a framework's loop, which replays more slowly than they do."""
+    replay, digest = scope.run.replay, call_digest(_END, scope.inside, race)
+    note, end = replay.notes.get(WINNER, race), replay.stored.get(call_name(scope.run.name, _END, digest, 1))
+    ended_seq = end.step.ended_seq if note and note.value.get("loops") and end and end.step else 0
+    return scope.order.racing(race, call_key(digest, 1, 1), frozenset(contestants_in(scope)), ended_seq)
 
 
 def _checked_scope(key: object, coroutines: Mapping[str, object]) -> Scope:
@@ -149,7 +162,10 @@ class _Race:
             }
             # A replay doesn't see the effects inside steps.
             busy = [name for name, each in self._contestants.items() if each.received and each.received.has_had_effect]
-            self._notes.add(WINNER, self._key, {"winner": name, "calls": calls, "had_effect": busy})
+            value = {"winner": name, "calls": calls, "had_effect": busy}
+            if loops := {loop for each in self._contestants.values() for loop in each.loops}:
+                value["loops"] = sorted(loops)
+            self._notes.add(WINNER, self._key, value)
             self.set_outer_turns(0)
             for each in self._losers():
                 each.stop()

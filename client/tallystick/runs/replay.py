@@ -383,7 +383,8 @@ class Replay:
             if call.failure is not None and not call.contestants and not call.is_question:
                 scope.failures.on_their_way[call.failure.name] = call.failure
             if not call.caller.is_thread:
-                await scope.order.wait(call.outcome_seq or (call.found.ended_seq if call.found else 0), call.key)
+                seq = call.outcome_seq or (call.found.ended_seq if call.found else 0)
+                await scope.order.wait(seq, call.key, call.contestants)
             await _before_outcome(call)
             if call.failure is not None:
                 value = call.failure.value
@@ -424,7 +425,7 @@ class Replay:
             if call.caller.is_thread:
                 return
             if isinstance(error, Exception | None) or call.has_raised_cancel:
-                await scope.order.after_kept(call.began, call.key)
+                await scope.order.after_kept(call.began, call.key, call.contestants)
                 await _before_outcome(call)
             elif isinstance(error, asyncio.CancelledError) and not call.has_lost:
                 scope.cancelled = call.label

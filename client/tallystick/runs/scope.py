@@ -248,13 +248,24 @@ _LAST_DONE: Final[ContextVar[tuple[Scope, tuple[_DoneAnswer, ...]] | None]] = Co
 )
 
 
+class _ReplayedRace(NamedTuple):
+    ended_seq: int
+    outer: frozenset[object]
+    ended: asyncio.Future[None]
+
+
 class ResultOrder:
     """Returns kept results in the order in which their calls completed, so that the same call wins a race again.
 
     Only the calls of one scope that have been made are ordered. Nothing waits for a call that the code may never make.
+
+    Attributes:
+        open_races: for each race in progress, the key of the call that will end it, and the contestants around it.
     """
 
     def __init__(self) -> None:
+        self.open_races: Final[dict[str, tuple[str, frozenset[object]]]] = {}
+        self._replayed_races: dict[str, _ReplayedRace] = {}
         self._numbers = itertools.count()
         self._looking: dict[int, None] = {}
         self._waiting: list[tuple[float, int, asyncio.Future[None]]] = []
@@ -295,24 +306,49 @@ class ResultOrder:
         finally:
             ended.cancel()
 
+    @contextmanager
+    def racing(self, race: str, end_key: str, outer: frozenset[object], ended_seq: int) -> Iterator[None]:
+        """Count a race as open. With the seq of its stored end, hold back the later outcomes of the code around it."""
+        ended = asyncio.get_running_loop().create_future()
+        self.open_races[race] = end_key, outer
+        if ended_seq:
+            self._replayed_races[race] = _ReplayedRace(ended_seq, outer, ended)
+        try:
+            yield
+        finally:
+            self.open_races.pop(race, None)
+            self._replayed_races.pop(race, None)
+            ended.cancel()
+
     def now(self) -> int:
         """Return a mark for `after_kept`."""
         return next(self._numbers)
 
-    async def wait(self, seq: float, key: str = "") -> None:
-        """Wait until the result that was stored at this seq may be returned. `key` is that of its call."""
-        released = asyncio.get_running_loop().create_future()
-        heapq.heappush(self._waiting, (seq, next(self._numbers), released))
-        self._start()
-        await released
-        if earlier := self._earlier_work.pop(key, None):
-            await asyncio.wait(earlier, timeout=_HOLD_S)
-            await self.wait(seq, key)
+    async def wait(self, seq: float, key: str = "", contestants: tuple[object, ...] = ()) -> None:
+        """Wait until the result that was stored at this seq may be returned. The other arguments describe its call."""
+        while True:
+            released = asyncio.get_running_loop().create_future()
+            heapq.heappush(self._waiting, (seq, next(self._numbers), released))
+            self._start()
+            await released
+            if earlier := self._earlier_work.pop(key, None):
+                await asyncio.wait(earlier, timeout=_HOLD_S)
+            elif key and self._replayed_races and (races := self._races_before(seq, contestants)):
+                ended, _ = await asyncio.wait(races.values(), timeout=_HOLD_S)
+                for race in () if ended else races:  # After a retry or a deploy, they may have new work to do.
+                    self._replayed_races.pop(race, None)
+            else:
+                return
 
-    async def after_kept(self, began: int, key: str) -> None:
+    def _races_before(self, seq: float, contestants: tuple[object, ...]) -> dict[str, asyncio.Future[None]]:
+        races = self._replayed_races.items()
+        return {race: each.ended for race, each in races if each.ended_seq < seq and each.outer.issuperset(contestants)}
+
+    async def after_kept(self, began: int, key: str, contestants: tuple[object, ...]) -> None:
         """Let a call that was really made return after those that were waiting for kept results when it `began`."""
-        if self._waiting or self._holds or key in self._earlier_work or next(iter(self._looking), math.inf) < began:
-            await self.wait(math.inf, key)
+        is_held = self._holds or self._replayed_races or key in self._earlier_work
+        if self._waiting or is_held or next(iter(self._looking), math.inf) < began:
+            await self.wait(math.inf, key, contestants)
 
     def _start(self) -> None:
         self._iterations_left = WAKE_ITERATIONS

@@ -21,6 +21,7 @@ from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import check_late_result, check_result_after_deadline
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute, replayed
+from tests.integrations.parallel_turns import ParallelTurns
 from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
 from tests.simulated.workflows.harness import happened, has_status, simulated
 from tests.simulated.workflows.test_deploys import is_held
@@ -93,7 +94,7 @@ class TestDefaults(ApprovedDefaults):
         return (await run_agent(bot().clone(tools=tools), "buy")).new_items[-2].output
 
 
-class TestLoop(LoopChecks, DeployedQuestions, InterruptedLoops):
+class TestLoop(LoopChecks, DeployedQuestions, InterruptedLoops, ParallelTurns):
     async def say(self, text, *, pay=None, asks=True, name="bot", **options):
         return await answer(bot(pay, asks=asks).clone(name=name), text, **options)
 

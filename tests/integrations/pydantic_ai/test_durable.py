@@ -33,6 +33,7 @@ from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import check_late_result, check_result_after_deadline
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute
+from tests.integrations.parallel_turns import ParallelTurns
 from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
 
 pytestmark = pytest.mark.slow
@@ -112,7 +113,7 @@ class TestDefaults(ApprovedDefaults):
         return str(plain((await agent.run("buy")).all_messages())[-2].text)
 
 
-class TestLoop(LoopChecks, DeployedQuestions, InterruptedLoops):
+class TestLoop(LoopChecks, DeployedQuestions, InterruptedLoops, ParallelTurns):
     async def say(self, text, *, key=None, **options):
         return (await bot(**options).run(text, metadata={"tallystick_key": key})).output
 
