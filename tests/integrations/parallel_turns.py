@@ -1,19 +1,21 @@
 """Tests of the order in which parallel turns end in a replay."""
 
 import asyncio
+import threading
 
 import pytest
 
 import tallystick
 from tests.integrations.durable_scenario import world
-from tests.integrations.loop_checks import execute, take_time
+from tests.integrations.loop_checks import PROGRAM, execute, replayed, take_time
+from tests.wait import WITHIN_S
 
 
 class ParallelTurns:
     """Further tests for `LoopChecks`."""
 
-    async def with_deadline(self, agent, text, key, **options):
-        return await agent.first(turn=self.say(text, key=key, **options), late=agent.sleep(300, key=key))
+    async def with_deadline(self, agent, text, key, race="", **options):
+        return await agent.first(race, turn=self.say(text, key=key, **options), late=agent.sleep(300, key=key))
 
     @pytest.mark.parametrize("is_nested", [False, True])
     @pytest.mark.parametrize("slow", ["race", "step", "turn"])
@@ -26,7 +28,8 @@ class ParallelTurns:
 
         async def task(agent, key, kind, text, **options):
             if kind == "race":
-                await self.with_deadline(agent, text, key, **options)
+                race = key if "turn" in (fast, slow) else ""  # Beside a turn that is just starting, it needs a key.
+                await self.with_deadline(agent, text, key, race, **options)
             else:
                 await (take_time(40) if kind == "step" else self.say(text, key=key, **options))
             ended.append(key)
@@ -34,7 +37,7 @@ class ParallelTurns:
 
         async def both(agent):
             world.is_down = False
-            await asyncio.gather(task(agent, "slow", slow, "fail", pay=pay), task(agent, "fast", fast, "twice"))
+            await asyncio.gather(task(agent, "fast", fast, "twice"), task(agent, "slow", slow, "fail", pay=pay))
 
         execute(lambda agent: agent.first(both=both(agent)) if is_nested else both(agent))
         assert ended == ["fast", "slow"] * 2
@@ -47,6 +50,34 @@ class ParallelTurns:
             keys.reverse()
             await asyncio.gather(*(self.with_deadline(agent, key, key) for key in keys))
 
-        with pytest.raises(tallystick.RunFailed, match="in another race than before"):
+        with pytest.raises(tallystick.Invalid, match="in another race than before"):
             execute(body)
         assert set(world.begun.values()) == {1}
+
+    async def test_a_step_on_a_thread_fails_after_the_same_turn_in_a_replay(self, endpoints, namespace):
+        has_answer, answers = threading.Event(), []
+
+        @tallystick.step(attempts=1)
+        def check():
+            has_answer.wait(WITHIN_S)
+            raise ValueError
+
+        async def turn():
+            for _ in range(5):
+                await take_time(0)
+            answers.append(await self.say("main", key="ann"))
+            has_answer.set()
+
+        async def falling_back(agent):
+            try:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(asyncio.to_thread(check))
+                    group.create_task(turn())
+            except* ValueError:
+                answers.append(await self.say("sorry", key="ann"))
+
+        PROGRAM["body"] = falling_back
+        async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(replayed):
+            run = await client.agent("ann").start(replayed)
+            await run.result(timeout_s=WITHIN_S)
+        assert answers == ["done: main", "done: sorry"] * 2

@@ -382,7 +382,7 @@ class Replay:
                 return
             if call.failure is not None and not call.contestants and not call.is_question:
                 scope.failures.on_their_way[call.failure.name] = call.failure
-            if not call.caller.is_thread:
+            if not call.caller.is_thread or (scope.run.is_async_workflow and not scope.inside):
                 seq = call.outcome_seq or (call.found.ended_seq if call.found else 0)
                 await scope.order.wait(seq, call.key, call.contestants)
             await _before_outcome(call)

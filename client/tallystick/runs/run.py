@@ -76,7 +76,7 @@ class Run:
         self.tasks_in_races: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
         self.cancels: Final = ThreadCancels()
         self.has_ended = False
-        self._is_async_workflow = bool(workflow) and submit is None
+        self.is_async_workflow: Final = bool(workflow) and submit is None
         self._pid = os.getpid()
         self.given_agent: object = None
         self.effect_seed = ""
@@ -107,11 +107,11 @@ class Run:
                 f"{call.step.label} is a plain function, which would block the event loop: "
                 f"use `await asyncio.to_thread({call.step.label.rpartition('.')[2]}, ...)`"
             )
-        if self._is_async_workflow and POOL_TASK.get() is None:
+        if self.is_async_workflow and POOL_TASK.get() is None:
             POOL_TASK.set(self.cancels.new_task())  # `asyncio.to_thread` gives each function a context of its own.
 
         def invoke(call: StepCall, inner: Scope, filled: Mapping[str, object]) -> JSON:
-            with exit_as_error(call.step.label) if self._is_async_workflow else nullcontext():
+            with exit_as_error(call.step.label) if self.is_async_workflow else nullcontext():
                 return call.run_plain(inner, filled)
 
         caller = scope.caller(is_thread=True)
