@@ -26,6 +26,7 @@ from tallystick.runs.identity import (
     STEP,
     call_digest,
     call_parts,
+    function_in,
     once_name,
     once_values,
 )
@@ -244,7 +245,13 @@ def _replaces(call: Call, lasting: StoredCall) -> bool:
     if lasting.label != call.label:
         return lasting.is_undefined
     may_be_redefined = not (lasting.once_per or lasting.may_be_foreign)  # 0.3.0 didn't store the option.
-    return call.once_per is None or lasting.is_redefined or may_be_redefined
+    return call.once_per is None or lasting.is_redefined or may_be_redefined or _is_in_same_tool(call, lasting)
+
+
+def _is_in_same_tool(call: Call, stored: StoredCall) -> bool:
+    """A framework builds a tool's arguments again for each execution, so a `default_factory` gives it another id."""
+    tools = [each for each in call.caller.scope.chain if each.inside and function_in(each.inside).startswith("tool/")]
+    return bool(tools) and tools[-1].id in stored.origin.outer_ids
 
 
 def _values_of(call: Call) -> list[str]:

@@ -313,6 +313,8 @@ def _difference(call: Call, stored: StoredCall) -> str:
         return " on another agent, and with another name than it did before"
     if call.label in ADDRESSED and stored.origin.effect not in ("", call.effect):
         return " for another agent or workflow than before"
+    if call.once_per and stored.once_per and stored.label == call.label and not stored.is_redefined:
+        return " for another value of its once_per than before, such as an id from a tool's default_factory"
     if stored.lasting and (call.once_per is not None or stored.label != call.label):
         return f", which may be its stored call of {stored.label} with another name or another once_per"
     if call.given and stored.origin.given and call_parts(stored.name)[1] == call.digest:
