@@ -43,6 +43,20 @@ class ParallelTurns:
         assert ended == ["fast", "slow"] * 2
         assert set(world.begun.values()) == {1}
 
+    def test_a_turn_that_fails_ends_before_the_same_step(self):
+        seen = []
+
+        async def pay(amount: int) -> None:
+            raise tallystick.Invalid("no model can help with this")
+
+        async def body(_agent):
+            turn = asyncio.create_task(self.pay_once(pay))
+            await take_time(40)
+            seen.append(turn.done() and "no model" in str(turn.exception()))
+
+        execute(body)
+        assert seen == [True, True]
+
     def test_turns_that_have_swapped_their_races_are_refused(self):
         keys = ["a", "b"]
 

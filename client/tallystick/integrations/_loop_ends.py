@@ -15,7 +15,7 @@ from tallystick.runs.contestants import contestants_in
 from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN, WINNER, Note
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.workflows.execution import execution_of
+from tallystick.workflows.execution import Execution, execution_of
 
 _LATE_CANCEL_S: Final = 60.0
 """A cancel may come this much later in a replay. After that the call is made, since the code may have changed."""
@@ -54,14 +54,23 @@ def ending_in_order(scope: Scope, loop_id: JSON) -> Iterator[None]:
         yield
         return
     note = replay.notes.get(BEGUN, key)
-    with scope.order.ending_before(note.value["calls"] if note else ()):
-        yield
+    try:
+        with scope.order.ending_before(note.value["calls"] if note else ()):
+            yield
+    except Exception:
+        _note_overtaken(scope, execution, key)
+        raise
+    _note_overtaken(scope, execution, key)
+
+
+def _note_overtaken(scope: Scope, execution: Execution, key: str) -> None:
+    replay = scope.run.replay
     own = set(contestants_in(scope))  # Of any other race only the end is held back, which can't change its winner.
     calls = (each for each in execution.cancellation.progress.open.values() if own.issuperset(each.contestants))
     own_races = {each.race for each in own}
     ends = (end for race, (end, outer) in scope.order.open_races.items() if race not in own_races and outer <= own)
     overtaken = (each.key for each in calls if not replay.has_result(each.name))
-    if not note and (keys := [*islice(chain(overtaken, ends), _OVERTAKEN_CALLS)]):
+    if not replay.notes.get(BEGUN, key) and (keys := [*islice(chain(overtaken, ends), _OVERTAKEN_CALLS)]):
         replay.notes.add(BEGUN, key, {"calls": keys})
 
 

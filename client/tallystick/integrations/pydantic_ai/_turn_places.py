@@ -57,7 +57,7 @@ class TurnPlace:
         elif note.value["key"] != digest_of(key):
             raise Invalid(
                 f"agent {agent!r} has got the history of a turn with another key, which this replay hasn't reached. "
-                "A step on a thread returns at once in a replay, so it may have cancelled that turn before its start. "
+                "A step on a thread can end sooner in a replay, so it may have cancelled that turn before its start. "
                 "Make that step async, or race it against the turn with agent.first",
                 metadata={"loop": agent},
             )
