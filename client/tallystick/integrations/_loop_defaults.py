@@ -156,7 +156,7 @@ def _defaults_within(field: object, root: Schema) -> set[tuple[str, str]]:
 
 
 def _objects(arguments: object, root: Schema) -> Iterator[tuple[str, dict[str, object], Schema]]:
-    """Yield each object in the arguments, between its path and its schema."""
+    """Yield the path, the value and the schema of each object in the arguments."""
     left: list[tuple[str, object, object]] = [("", arguments, root)]
     while left:
         path, value, schema = left.pop()

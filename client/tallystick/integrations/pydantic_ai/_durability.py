@@ -106,8 +106,9 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     `bot.run(text, metadata={"tallystick_key": ticket})`. Outside a run, this capability changes nothing.
 
     The question also shows the defaults that the tool's JSON schema has for omitted parameters. The call gets those
-    values, with a warning, even if a deploy has changed them since. That includes the fields of a nested object, unless
-    it could be any of several classes in a union. If the tool no longer takes an approved argument, the run fails.
+    values even if a deploy has changed them since, in which case the run gets a warning. That includes the fields of a
+    nested object, unless it could be any of several classes in a union. If the tool no longer takes an approved
+    argument, the run fails.
 
     If a turn is cut off, a reply that hooks or validators have yet to pass is withdrawn from the output and isn't
     saved. Any `Hooks` object counts as such a check. An answer from an output tool isn't in the output, so `emit` it.
