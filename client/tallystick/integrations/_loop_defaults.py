@@ -8,6 +8,7 @@ that is passed goes through validators and counts as set, unlike a default.
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
@@ -62,12 +63,13 @@ class ApprovedCall:
 
     def warnings(self, *, is_restored: bool) -> list[str]:
         """Describe changed defaults and new fields. With `is_restored`, the tool gets the result of `restored`."""
-        restored, present = self._restorable() if is_restored else {}, _omitted_fields(self.arguments, self.present)
+        schema = json.loads(schema_text(self.present))  # A part that it uses twice counts twice, as in the stored one.
+        restored, present = self._restorable() if is_restored else {}, _omitted_fields(self.arguments, schema)
         texts = {
             f"the default of {_name(path)!r} in tool/{self.tool} has changed since its approval was asked for. "
             + (_PASSED if path in restored else _NOT_PASSED)
             for path, field in _omitted_fields(self.arguments, self.earlier).items()
-            if _defaults_within(field, self.earlier) - _defaults_within(present.get(path), self.present)
+            if _defaults_within(field, self.earlier) - _defaults_within(present.get(path), schema)
         }
         arguments = with_defaults(self.arguments, restored)
         texts.update(
@@ -142,16 +144,18 @@ def _unknown_fields(arguments: object, root: Schema, *, with_extras: bool = Fals
     }
 
 
-def _defaults_within(field: object, root: Schema) -> set[tuple[str, str]]:
-    """Return the default of a field. If a factory makes it, return the named defaults of the classes that it has."""
-    found, left, seen = set[tuple[str, str]](), [("", field)], set[int]()
+def _defaults_within(field: object, root: Schema) -> Counter[tuple[str, str]]:
+    """Count the defaults of a field. If a factory makes it, count the named defaults of the classes that it has."""
+    found, left, seen = Counter[tuple[str, str]](), [("", field)], set[int]()
     while left:
         name, field = left.pop()
-        if isinstance(field, Mapping) and "default" in field:
-            found.add((name, schema_text(field["default"])))
-        elif id(field) not in seen:
+        if id(field) not in seen:
             seen.add(id(field))
-            left += [each for form in _forms(field, root) for each in (form.get("properties") or {}).items()]
+            forms = [*_forms(field, root)]
+            if defaults := [(name, schema_text(form["default"])) for form in forms if "default" in form]:
+                found.update(defaults)
+            else:
+                left += [each for form in forms for each in (form.get("properties") or {}).items()]
     return found
 
 
@@ -186,12 +190,17 @@ def _forms(schema: object, root: Schema) -> Iterator[Schema]:
 
 
 def _form_of(value: Mapping[str, object], forms: list[Schema]) -> Schema:
-    """Return the schema of an object. It is empty if several members of a union allow the object's fields."""
+    """Return the schema of an object. If it fits several members of a union, each field is a union of theirs."""
     forms = [each for each in forms if each.get("properties") or each.get("additionalProperties")]
     if len(forms) > 1:
         forms = [each for each in forms if value.keys() >= set(each.get("required", ()))]
         forms = [each for each in forms if all(_allows(each, name, item) for name, item in value.items())]
-    return forms[0] if len(forms) == 1 else {}
+    if len(forms) < 2:
+        return forms[0] if forms else {}
+    fields = [each.get("properties") or {} for each in forms]
+    unknown = {"additionalProperties": True}  # It keeps a nested object from getting the defaults of just one member.
+    unions = {name: {"anyOf": [each.get(name, unknown) for each in fields]} for own in fields for name in own}
+    return {**unknown, "properties": unions}
 
 
 def _allows(form: Schema, name: str, value: object) -> bool:

@@ -75,6 +75,20 @@ def test_a_default_that_changes_behind_a_factory_gives_a_warning(currency):
     assert ["'price'" in each for each in call.warnings(is_restored=True)] == [True] * (currency == "USD")
 
 
+@pytest.mark.parametrize(("fee", "given", "warns"), [(2, {}, True), (1, {}, False), (2, {"fee": 7}, False)])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_default_that_changes_in_an_ambiguous_union_gives_a_warning(fee, given, warns, is_nested):
+    def schema(default):
+        card, wire = create_model("Card", fee=(int, default)), create_model("Wire", fee=(int, 1))
+        if is_nested:
+            card, wire = create_model("Order", by=(card, ...)), dict
+        return create_model("Tool", given=(card | wire, ...)).model_json_schema()
+
+    call = ApprovedCall("pay", {"given": {"by": given} if is_nested else given}, schema(1), schema(fee))
+    assert (call.shown(), call.restored()) == (call.arguments, None)
+    assert ["'fee'" in each and "can't pass" in each for each in call.warnings(is_restored=True)] == [True] * warns
+
+
 def test_no_default_hides_a_value_that_was_given_under_an_alias():
     earlier, present = ({"properties": {"amount": {"default": each}}} for each in (10, 20))
     call = ApprovedCall("pay", {"total": 900}, earlier, present)

@@ -137,8 +137,9 @@ async def run_graph(
     If a tool's default changes while its approval is open, the call still gets the earlier value. That takes an `edit`
     decision, which the model sees too. If `allowed_decisions` lacks `edit`, or the default changes after the
     middleware's node has finished, the call gets the new value. Either way, the run gets a warning. It fails if the
-    tool no longer takes an argument of the open approval. This doesn't cover a nested object that could be any of
-    several classes in a union, tools that middleware adds at runtime, or a subagent that a tool invokes.
+    tool no longer takes an argument of the open approval. A nested object that could be any of several classes in a
+    union always gets the new value. Nothing is checked for tools that middleware adds at runtime, or in a subagent
+    that a tool invokes.
 
     Example:
         @tallystick.workflow

@@ -51,8 +51,8 @@ async def run_agent(
 
     The question also shows the defaults that the tool's JSON schema has for omitted parameters. The call gets those
     values even if a deploy has changed them since, in which case the run gets a warning. That includes the fields of a
-    nested object, unless it could be any of several classes in a union. If the tool no longer takes an approved
-    argument, the run fails.
+    nested object. An object that could be any of several classes in a union gets the new values, also with a warning.
+    If the tool no longer takes an approved argument, the run fails.
     A default of None isn't covered, since the SDK removes it from a strict schema.
 
     If a deploy changes the agent's name or the key after the session has got the turn, the model is called again, but

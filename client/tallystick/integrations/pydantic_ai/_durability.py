@@ -107,8 +107,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
 
     The question also shows the defaults that the tool's JSON schema has for omitted parameters. The call gets those
     values even if a deploy has changed them since, in which case the run gets a warning. That includes the fields of a
-    nested object, unless it could be any of several classes in a union. If the tool no longer takes an approved
-    argument, the run fails.
+    nested object. An object that could be any of several classes in a union gets the new values, also with a warning.
+    If the tool no longer takes an approved argument, the run fails.
 
     If a turn is cut off, a reply that hooks or validators have yet to pass is withdrawn from the output and isn't
     saved. Any `Hooks` object counts as such a check. An answer from an output tool isn't in the output, so `emit` it.
