@@ -134,6 +134,8 @@ class Permits:
         self._calls, self.ref = self._writer.calls, self._writer.ref
         self._lines: dict[_Line, OrderedDict[Call, asyncio.Event]] = {}
         self._taken: dict[str, Permit] = {}
+        self._needed_again: set[Permit] = set()
+        """The permits of the attempts in progress, which a replay would ask for once more."""
         self._spare_threads = spare_threads(run.loop)
         self.state_turns: Final = StateTurns()
         self._attempts, self._requests = KeyedLocks(), asyncio.Semaphore(_OPEN_REQUESTS)
@@ -191,6 +193,8 @@ class Permits:
                 if error.reason is not Reason.RUN_CIRCLE or not await self._let_blocks_end(permit, call):
                     raise
                 await self._queue_for(permit, call)
+        if not (permit.outlasts_lease or permit.is_over):
+            self._needed_again.add(permit)
         if permit.can_move:  # LangChain queues the job of a blocking model from the code around the call.
             self._spare_threads.holding_scopes.update(scope.chain)
 
@@ -267,8 +271,19 @@ class Permits:
     def release(self, permit: Permit) -> None:
         """End the attempt or the block of a permit. If it is borrowed, it is freed when it comes back."""
         permit.is_over = True
+        self._needed_again.discard(permit)
         if not (permit.borrower and permit.is_held):
             self._give_up(permit)
+
+    async def leave_queues(self) -> None:
+        """Give up the run's places in all queues, so that no offer of a permit wakes it."""
+        for row in await self._own_rows() if self._lines else ():
+            if row.state != pb.PERMIT_STATE_HELD:
+                await self._deliver(lambda node: node.permits.ReleasePermit, pb.ReleasePermitRequest(number=row.number))
+
+    async def _own_rows(self) -> list[pb.ListedPermit]:
+        request = pb.ListPermitsRequest(namespace=self.ref.namespace, agent=self.ref.agent)
+        return [each async for each in listed(self._calls, request)]
 
     @contextmanager
     def awaiting(self, runs: Sequence[int]) -> Iterator[None]:

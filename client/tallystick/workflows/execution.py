@@ -507,6 +507,8 @@ class Execution:
         if not (self._hold.task or self.cancellation.is_wanted or request.wake_unix_ms == 1):  # It only waits.
             self.cancellation.progress.note_waits()
             self.cancellation.progress.warn_of_early_loss()
+        if self._hold.task and self._replay.permits:
+            await self._replay.permits.leave_queues()
         if not self._hold.may_be_ahead:
             await self._hold.end_earlier()
         await self._replay.notes.write()

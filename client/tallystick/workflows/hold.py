@@ -187,6 +187,8 @@ class Hold:
         text = f"it is held, because {self._explained(call, passed, problem, keepable)}"
         if self._stored.outputs and not self._cancellation.is_wanted:
             text += ". If a replaced step has emitted text, the run's output keeps both that and the new text"
+        if call.caller.scope.inside:
+            text += f". Until you decide, the step or tool around it runs again from its top every {HOLD_S:g} s"
         answers: list[JSON] = ["keep", "repeat"] if keepable else ["repeat"]
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
         if len(passed) > 1:

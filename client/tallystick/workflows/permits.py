@@ -114,8 +114,7 @@ class WorkflowPermits(Permits):
     async def _load_kept(self) -> dict[str, int]:
         if self._kept is not None:
             return self._kept
-        rows = listed(self._calls, pb.ListPermitsRequest(namespace=self.ref.namespace, agent=self.ref.agent))
-        blocks = [each async for each in rows if each.call.endswith(BLOCK)]
+        blocks = [each for each in await self._own_rows() if each.call.endswith(BLOCK)]
         return {each.call: each.number for each in blocks if each.state == pb.PERMIT_STATE_HELD}
 
     async def _wait(self, permit: Permit, call: Call, look: Look, place: pb.PermitResponse | None, /) -> None:
@@ -165,8 +164,7 @@ class WorkflowPermits(Permits):
         has_other_waits = len(self._suspension.waits) > count
         if len(self._wakeable) < len(self._lines) or self.state_turns.is_ending_wait:
             return None
-        of_tools = {each.queue for each in self._taken.values() if not each.outlasts_lease}
-        if any(queue in of_tools for queue, _ in self._lines):  # A suspension would free that permit and wake the run.
+        if self._needed_again:  # Each replay could spend its turn on a waiting tool, and never get to the next call.
             return None
         if self._run.replay.skips_pauses or (has_other_waits and len(self._steps) <= 1) or not count:
             return usual_s
