@@ -101,9 +101,11 @@ async def claim(execution: Execution, context: str, board: str, task: str) -> Ru
 
     async def take(call: Call) -> JSON:
         own = replace(wanted, holder=f"run:{run.number}:{digest_of(call.name)}")
+        former: ClaimingRun | None = None
 
         def change(epoch: int, held: ClaimInfo | None) -> Operation:
-            nonlocal own
+            nonlocal own, former
+            former = held.run if held else None
             if held is not None and held.holder == own.holder:  # An earlier execution has made this call.
                 epoch = held.epoch
             elif held is not None and not held.has_ended(store.calls.runtime.unix_ms()):
@@ -115,6 +117,12 @@ async def claim(execution: Execution, context: str, board: str, task: str) -> Ru
             found = await store.calls.client.describe_context(context, consistency=Consistency.LINEARIZABLE)
             await record_use(execution, context, found.guid)
             await _change(execution, log := claims_agent(found.guid, board), task, "claim", change)
+            if former and former.number != run.number:
+                execution.run.replay.notes.warn(
+                    f"this run has taken over the task {task!r}, which run {former.id!r} of agent {former.agent!r} "
+                    "left unfinished. It has its own effect keys, so check whether it repeats an effect of that run"
+                )
+                await execution.run.replay.notes.write()
             return {"log": log, "holder": own.holder, "epoch": own.epoch, "retries": run.retries}
 
         return await execution.run.replay.store(call, effect)

@@ -93,6 +93,18 @@ async def test_a_claim_ends_with_its_run(cluster, client, end):
         assert await is_free(client)
 
 
+@pytest.mark.parametrize(("end", "warns"), [("fail", True), ("done", False)])
+@simulated(contexts=True)
+async def test_a_run_warns_if_it_takes_over_the_task_of_a_failed_one(cluster, client, end, warns):
+    await client.create_context("plan")
+    async with client.worker(until_the_end):
+        await has_status(await client.agent("ann").start(until_the_end), "waiting")
+        await client.agent("ann").send(end)
+        await asyncio.sleep(1)
+        await has_status(run := await client.agent("bob").start(until_the_end), "waiting")
+    assert ["agent 'ann' left unfinished" in each for each in (await run.info()).warnings] == [True] * warns
+
+
 @pytest.mark.parametrize("is_taken", [False, True])
 @pytest.mark.parametrize("workflow", [in_block, until_the_end])
 @simulated(contexts=True)
