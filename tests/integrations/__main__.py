@@ -31,7 +31,7 @@ NAMES = sorted(path.parent.name for path in HERE.glob("*/versions.toml"))
 LONGEST = "langgraph"
 RELEASED_UNTIL = "2026-12-25"
 """Later releases of the frameworks' own dependencies are not installed either. Move it with the newest versions."""
-AT_ONCE = 2
+AT_ONCE = 3
 TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "psutil", "hypothesis")
 TYPING = ("mypy", "grpc-stubs", "types-protobuf")
 MYPY_CACHE = ROOT / "build" / "integrations" / "mypy-cache"
