@@ -56,11 +56,22 @@ async def killed_afterwards(cluster, *workflows, **options):
         await client.close()
 
 
+async def poll(look, *, within_s, what):
+    """Like `eventually`, but with growing pauses, since a minute of frequent requests takes seconds of real time."""
+    now_s = asyncio.get_running_loop().time
+    began_s = now_s()
+
+    async def look_or_pause():
+        return await look() or await asyncio.sleep((now_s() - began_s) / 10)
+
+    return await eventually(look_or_pause, within_s=within_s, what=what)
+
+
 async def has_status(run, status):
     async def look():
         return await run.status() == status
 
-    await eventually(look, within_s=60, what=f"the run is {status}")
+    await poll(look, within_s=60, what=f"the run is {status}")
 
 
 async def has_happened(what, times=1):

@@ -13,9 +13,16 @@ import tallystick
 from tallystick import Conflict, GiveUp, Invalid, ops
 from tallystick.runs import candidates
 from tallystick.runs.identity import STEP_LABELS
-from tallystick.testing import eventually
 from tallystick.workflows.hold import HOLD_S
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    killed_afterwards,
+    note,
+    poll,
+    simulated,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -90,7 +97,7 @@ async def is_held(run):
     async def look():
         return (await run.info()).is_held
 
-    await eventually(look, within_s=100, what="the run is held")
+    await poll(look, within_s=100, what="the run is held")
     return await run.info()
 
 
