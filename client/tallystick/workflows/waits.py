@@ -132,7 +132,7 @@ class Waits:
         try:
             with awaiting, self._suspension.waiting(wait) as interrupt:
                 self._cancellation.interrupt_waits()
-                await asyncio.wait([interrupt, *tasks], return_when=asyncio.FIRST_COMPLETED)
+                done, _ = await asyncio.wait([interrupt, *tasks], return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in tasks:
                 task.cancel()
@@ -142,7 +142,7 @@ class Waits:
             raise interrupt.result()
         if take_back:
             await take_back()
-        return cast("T | None", next(task for task in tasks if task.done()).result())
+        return cast("T | None", next(task for task in tasks if task in done).result())  # The other one is cancelled.
 
     async def sleep(self, until: datetime | Duration, key: str) -> None:
         """Wait for a duration or until a time. See `Agent.sleep`."""

@@ -44,6 +44,25 @@ async def test_all_parallel_tools_get_to_their_questions(cluster, client, limits
         assert [await run.result(timeout_s=300) for run in runs] == [[True, True]] * 4
 
 
+@tallystick.workflow
+async def times_out_in_tool(agent, timeout_s):
+    async def tool():
+        with pytest.raises(TimeoutError):
+            await agent.ask("Book?", timeout_s=timeout_s)
+        return [each.is_held async for each in agent.client.permits()]
+
+    with open_loop("bot") as loop:
+        return await loop.call("tool/book", 0, tool, LoopOptions(None, {"limit": ONE}, None).tool, is_tool=True)
+
+
+@pytest.mark.parametrize("timeout_s", [0.5, 100])
+@simulated()
+async def test_a_tool_gets_the_timeout_of_its_wait_and_has_its_permit_again(cluster, client, timeout_s):
+    async with client.worker(times_out_in_tool):
+        run = await client.agent("a").start(times_out_in_tool, timeout_s)
+        assert await run.result(timeout_s=200) == [True]
+
+
 @tallystick.step
 async def mail(to, text, *, effect_key):
     happened.append("mailed")
