@@ -98,6 +98,19 @@ class SubagentLimits:
         self._run(work, ONE, texts=texts, runs=1, watch=watch, warnings=warnings)
         assert held == [1] * (6 if repeats else 4)
 
+    def test_parallel_subagents_all_get_to_their_parallel_questions(self):
+        async def work():
+            await tallystick.current_run().agent.ask("Pay?")
+
+        async def watch(cluster, client, run):
+            await cluster.sleep(30)
+            assert [each async for each in client.permits()] == []
+            questions = [each async for each in client.questions()]
+            assert len(questions) == 4
+            await asyncio.gather(*(client.answer(each.id, value=True) for each in questions))
+
+        self._run(work, ONE, runs=1, watch=watch)
+
     def test_the_child_of_a_subagents_tool_gets_the_permit(self):
         results = []
 

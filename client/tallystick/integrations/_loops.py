@@ -288,10 +288,13 @@ class Loop:
             has_limit = bool(self.options and self.options.model.limit)
             watching = watching_calls(outer, label, has_limit=has_limit) if is_tool else nullcontext()
             with execution.waits.cuts.following(_scope()) if execution else nullcontext(), watching:
-                if on_outcome is None:
-                    return await work()
-                result = await (call_blocking(_scope(), label, work, on_outcome, cut) if is_blocking else work())
-            on_outcome(result)
+                if on_outcome and is_blocking:
+                    work = partial(call_blocking, _scope(), label, work, on_outcome, cut)
+                result = await work()
+            if execution:
+                execution.waits.check_has_permit(_scope(), label)
+            if on_outcome:
+                on_outcome(result)
             return result
 
         step = replace(

@@ -134,6 +134,8 @@ class Permits:
         self._calls, self.ref = self._writer.calls, self._writer.ref
         self._lines: dict[_Line, OrderedDict[Call, asyncio.Event]] = {}
         self._taken: dict[str, Permit] = {}
+        self._lent: dict[str, Permit] = {}
+        """The permits that open tools have freed for a wait, whether or not they have them again."""
         self._needed_again: set[Permit] = set()
         """The permits of the attempts in progress, which a replay would ask for once more."""
         self._spare_threads = spare_threads(run.loop)
@@ -198,21 +200,21 @@ class Permits:
         if permit.can_move:  # LangChain queues the job of a blocking model from the code around the call.
             self._spare_threads.holding_scopes.update(scope.chain)
 
-    def lend(self, call: Call) -> Look | None:
-        """Free the permits of the tools that only wait in this call, and return the function that takes them again."""
-        freed: list[Permit] = []
+    def lend(self, call: Call) -> None:
+        """Free the permits of the tools that only wait in this call."""
         for scope in reversed(call.caller.scope.chain):
             if scope.open_calls > 1 or call.contestants:
                 break
-            if (permit := self._taken.get(scope.inside)) and not permit.borrower:
-                self._give_up(permit)
-                freed.append(permit)
+            self._lend_from(scope)
 
-        async def take_back() -> None:
-            for each in reversed(freed):
-                await self.take(each, call)
+    def _lend_from(self, scope: Scope) -> None:
+        if (permit := self._taken.get(scope.inside)) and not permit.borrower:
+            self._give_up(permit)
+            self._lent[permit.name] = permit
 
-        return take_back if freed else None
+    def lent_around(self, scope: Scope) -> list[Permit]:
+        """Return the permits that must be taken again before the code of a scope continues, the outermost first."""
+        return [permit for each in scope.chain if (permit := self._lent.get(each.inside)) and not permit.is_held]
 
     async def wait_for_threads(self) -> None:
         """Delay the end of a failed attempt, which releases its permit, while its threads are still at work."""
@@ -272,6 +274,8 @@ class Permits:
         """End the attempt or the block of a permit. If it is borrowed, it is freed when it comes back."""
         permit.is_over = True
         self._needed_again.discard(permit)
+        if self._lent.get(permit.name) is permit:
+            del self._lent[permit.name]
         if not (permit.borrower and permit.is_held):
             self._give_up(permit)
 
@@ -460,10 +464,15 @@ def _check_outer_rates(permit: Permit) -> None:
     """Calls that a rate has spaced can pile up at an inner limit, and then begin together."""
     for outer in permit.around:
         if outer.limit.rate and not (outer.is_over or permit.shares(outer)):
+            place, advice = (
+                "a step or block",
+                "Give the rate to the inner limit, or make the two calls one after the other",
+            )
+            if outer.is_shared:
+                place, advice = "a tool", "Move the rate from tool_calls to the steps that call the limited service"
             raise Invalid(
-                f"limit {permit.limit.name!r} is used inside a step or block of limit {outer.limit.name!r}, so the "
-                "calls that it delays could exceed the outer rate. Give the rate to the inner limit, or make the two "
-                "calls one after the other",
+                f"limit {permit.limit.name!r} is used inside {place} of limit {outer.limit.name!r}, so the "
+                f"calls that it delays could exceed the outer rate. {advice}",
                 metadata={"field": "rate"},
             )
 

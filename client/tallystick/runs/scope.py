@@ -83,6 +83,7 @@ class Scope:
         effect_key: the node's key for a decorated step, or "" if it follows from `Run.effect_seed`; otherwise None.
         may_suspend: a wait in it can suspend the run. That holds for the run itself and for the tools of frameworks.
         open_calls: the number of calls in progress in a step or a tool.
+        last_call_s: the time on the event loop at which one of these last began or ended.
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
         on_call: gets each call in it and in its steps, unless those have their own. It may raise a refusal.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
@@ -117,6 +118,7 @@ class Scope:
         self.attempt = 0
         self.may_suspend = not inside
         self.open_calls = 0
+        self.last_call_s = 0.0
         self.effect_key: str | None = None
         self.on_key_read: Callable[[], None] | None = None
 

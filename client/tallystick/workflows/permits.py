@@ -20,7 +20,7 @@ from tallystick.runs.scope import Scope
 from tallystick.v1 import permit_pb2 as pb
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.store import WorkflowStore
-from tallystick.workflows.suspension import Suspension, Wait
+from tallystick.workflows.suspension import Suspension, Wait, only_waits
 from tallystick.workflows.values import Suspended
 from tallystick.workflows.waits import Waits
 
@@ -28,6 +28,8 @@ _PATIENCE_PER_CALL_S: Final = 0.005
 """A run waits on its worker this long for each call that it would have to replay, so a long loop stays linear."""
 _FEW_WAITS: Final = 8
 """On a full worker, a run with so few waits for permits is suspended, though it may be replayed for each of them."""
+_IDLE_TOOL_S: Final = 2.0
+"""A tool with several waits frees its permit once it has done nothing else for this long."""
 
 
 class WorkflowPermits(Permits):
@@ -45,6 +47,7 @@ class WorkflowPermits(Permits):
         """The waits for which the node would wake the run in time."""
         self._outlasted: dict[Permit, asyncio.Event] = {}
         """The blocks for whose end a task that they have started is waiting."""
+        self._lending: asyncio.TimerHandle | None = None
         suspension.patience_at_limits, suspension.end_futile_waits = self._patience_s, self._end_futile_waits
         if scope.run.replay.has_blocks:
             suspension.after_replay = partial(self._in_background, None, self._release_unclaimed)
@@ -58,6 +61,33 @@ class WorkflowPermits(Permits):
             permit.number, permit.is_held = number, True
         if not self._kept:
             self._suspension.after_replay = None
+
+    async def take(self, permit: Permit, call: Call) -> None:
+        await super().take(permit, call)
+        if permit.name in self._lent:  # The tool's other waits may continue.
+            self._lend_later()
+
+    def lend(self, call: Call) -> None:
+        super().lend(call)
+        self._lend_later()
+
+    def _lend_later(self) -> None:
+        if self._taken and not self._lending:
+            self._lending = self._run.loop.call_later(_IDLE_TOOL_S / 2, self._lend_from_idle_tools)
+
+    def _lend_from_idle_tools(self) -> None:
+        """A suspension would free their permits too, but other calls can keep the run on its worker."""
+        self._lending = None
+        waits_in: dict[Scope, list[Wait]] = {}
+        for wait in self._suspension.waits:
+            for scope in wait.inner_call.caller.scope.chain if wait.inner_call and not wait.is_inside else ():
+                if scope.inside in self._taken:
+                    waits_in.setdefault(scope, []).append(wait)
+        for scope, waits in reversed(waits_in.items()):  # A subagent's tool first returns what it has borrowed.
+            if self._run.loop.time() - scope.last_call_s >= _IDLE_TOOL_S and only_waits(scope, waits):
+                self._lend_from(scope)
+        if waits_in:
+            self._lend_later()
 
     def release(self, permit: Permit) -> None:
         """A cancelled step keeps its permit while a thread that it has started is still at work."""

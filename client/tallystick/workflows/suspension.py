@@ -73,6 +73,14 @@ class Wait:
     contestants: tuple[Contestant, ...] = field(default_factory=unbeaten_contestants)
 
 
+def only_waits(scope: Scope, waits: list[Wait]) -> bool:
+    """Return whether a scope has calls in progress, and each of them has come to one of these waits."""
+    chains = [each.inner_call.caller.scope.chain for each in waits if each.inner_call]
+    own = [chain[chain.index(scope) :] for chain in chains if scope in chain]
+    parallel_calls = sum(max(0, each.open_calls - 1) for each in {each for chain in own for each in chain})
+    return len(own) > parallel_calls
+
+
 class Suspension:
     """Counts the calls and waits of an execution, and suspends its run when only waits are left.
 
@@ -298,6 +306,7 @@ class Suspension:
         # A step or a tool is counted already, and its first call takes its place.
         added = max(1, scope.open_calls + change) - max(1, scope.open_calls)
         scope.open_calls += change
+        scope.last_call_s = self._loop.time()
         if scope.may_suspend:
             self.calls += added
             self._changed()

@@ -127,7 +127,8 @@ class Waits:
         if wait.until_unix_ms is not None:
             tasks.append(asyncio.create_task(self.sleep_until(wait.until_unix_ms)))
         permits, call, is_endless = self._replay.permits, wait.inner_call, wait.until_unix_ms is None
-        take_back = permits.lend(call) if permits and call and not wait.is_inside else None
+        if permits and call and not wait.is_inside:
+            permits.lend(call)
         awaiting = permits.awaiting(wait.runs) if permits and wait.runs and is_endless else nullcontext()
         try:
             with awaiting, self._suspension.waiting(wait) as interrupt:
@@ -140,9 +141,30 @@ class Waits:
         await self._suspension.check_not_over()
         if interrupt.done():
             raise interrupt.result()
-        if take_back:
-            await take_back()
+        if call and not wait.is_inside:
+            await self._take_permits_back(call)
         return cast("T | None", next(task for task in tasks if task in done).result())  # The other one is cancelled.
+
+    async def _take_permits_back(self, call: Call) -> None:
+        if not ((permits := self._replay.permits) and permits.lent_around(call.caller.scope)):
+            return
+
+        async def take_back() -> float:
+            ended_unix_ms = await self.now_unix_ms() if call.contestants else 0
+            for each in permits.lent_around(call.caller.scope):
+                await permits.take(each, call)
+            return ended_unix_ms
+
+        await take_turn(call.contestants, call.key, take_back)  # A rival whose wait ends meanwhile must not win.
+
+    def check_has_permit(self, scope: Scope, label: str) -> None:
+        """Warn if a tool returns without the permit that it has freed for a wait."""
+        lent = self._replay.permits.lent_around(scope) if self._replay.permits else []
+        if lent and lent[-1].name == scope.inside and not self._cancellation.is_delivered:
+            self._replay.notes.warn(
+                f"{label} continued before its wait was over, so it had no permit of limit {lent[-1].limit.name!r}. "
+                "End the wait with its timeout_s or with agent.first, and put the work beside it into a step"
+            )
 
     async def sleep(self, until: datetime | Duration, key: str) -> None:
         """Wait for a duration or until a time. See `Agent.sleep`."""

@@ -1,6 +1,7 @@
 """A run that waits for a person comes to rest, however its calls compete for permits."""
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -61,6 +62,87 @@ async def test_a_tool_gets_the_timeout_of_its_wait_and_has_its_permit_again(clus
     async with client.worker(times_out_in_tool):
         run = await client.agent("a").start(times_out_in_tool, timeout_s)
         assert await run.result(timeout_s=200) == [True]
+
+
+async def ask_twice(agent):
+    return await asyncio.gather(agent.ask("Flight?"), agent.ask("Hotel?"))
+
+
+async def ask_in_race(agent):
+    return (await agent.first(answer=agent.ask("Book?"), late=agent.sleep(100)))[0]
+
+
+@tallystick.step
+async def work(duration_s=10):
+    happened.append("began")
+    await asyncio.sleep(duration_s)
+    happened.append("ended")
+
+
+async def ask_beside_step(agent):
+    return await asyncio.gather(work(), agent.ask("Book?"))
+
+
+async def ask_briefly(agent):
+    with suppress(TimeoutError):
+        await asyncio.wait_for(agent.ask("Book?"), 0.5)
+
+
+@tallystick.workflow
+async def waits_in_tools(agent, wait, count=2, busy_s=0):
+    async def tool():
+        outcome = await globals()[wait](agent)
+        await work.__wrapped__()  # A step would take the permit by itself.
+        return outcome
+
+    with open_loop("bot") as loop:
+        retry = LoopOptions(None, {"limit": ONE}, None).tool
+        calls = [loop.call("tool/book", at, tool, retry, is_tool=True) for at in range(count)]
+        return (await asyncio.gather(*calls, tallystick.step(asyncio.sleep)(busy_s)))[:count]
+
+
+@pytest.mark.parametrize(
+    ("wait", "outcome"), [("ask_twice", [True, True]), ("ask_in_race", "answer"), ("ask_beside_step", [None, True])]
+)
+@simulated()
+async def test_a_tool_with_several_calls_frees_its_permit_once_all_of_them_wait(cluster, client, wait, outcome):
+    async with client.worker(waits_in_tools):
+        runs = [await client.agent(name).start(waits_in_tools, wait) for name in "ab"]
+        await asyncio.sleep(70)
+        assert [await run.status() for run in runs] == ["waiting"] * 2
+        assert [each async for each in client.permits()] == []
+        for each in [each async for each in client.questions()]:
+            await client.answer(each.id, value=True)
+        assert [await run.result(timeout_s=300) for run in runs] == [[outcome] * 2] * 2
+    assert happened == ["began", "ended"] * (8 if wait == "ask_beside_step" else 4)
+
+
+@tallystick.workflow
+async def occupies(agent):
+    async with agent.limit(ONE):
+        await work(200)
+
+
+@simulated()
+async def test_an_answer_in_time_wins_although_the_permit_comes_back_late(cluster, client):
+    async with client.worker(waits_in_tools, occupies):
+        run = await client.agent("a").start(waits_in_tools, "ask_in_race", 1, 300)
+        await asyncio.sleep(10)
+        await client.agent("b").start(occupies)
+        await asyncio.sleep(10)
+        assert happened == ["began"]
+        await client.answer((await anext(client.questions())).id, value=True)
+        assert await run.result(timeout_s=400) == ["answer"]
+    assert happened == ["began", "ended"] * 2
+
+
+@pytest.mark.parametrize(("wait", "warns"), [("ask_briefly", True), ("ask_in_race", False)])
+@simulated()
+async def test_a_tool_that_leaves_its_wait_without_its_permit_is_warned_about(cluster, client, wait, warns):
+    async with client.worker(waits_in_tools):
+        run = await client.agent("a").start(waits_in_tools, wait, 1, 200)
+        await run.result(timeout_s=300)
+        assert any("had no permit of limit 'one'" in each for each in (await run.info()).warnings) == warns
 
 
 @tallystick.step

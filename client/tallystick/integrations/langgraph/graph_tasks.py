@@ -63,7 +63,7 @@ from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import Execution
-from tallystick.workflows.suspension import Wait
+from tallystick.workflows.suspension import only_waits
 from tallystick.workflows.values import Suspended
 
 _REPEATS_TASKS: Final = not is_at_least("langgraph", "1.3")
@@ -276,7 +276,7 @@ class GraphTasks(BaseCallbackHandler):
             earlier, until_s = {each for each in waits if not each.is_at_limit}, now_s() + _SETTLE_S
             while now_s() < until_s:
                 lasting = [each for each in waits if each.question or each in earlier]
-                busy = {task for scope, task in runners.items() if not (task.done() or _only_waits(scope, lasting))}
+                busy = {task for scope, task in runners.items() if not (task.done() or only_waits(scope, lasting))}
                 if not busy:
                     break
                 await asyncio.wait(busy, timeout=_LOOK_AGAIN_S)
@@ -693,6 +693,7 @@ class GraphTasks(BaseCallbackHandler):
                     keep_worker(self._root.scope)
             if isinstance(error, ParentCommand | None):
                 self.answers.check_end(scope, part.label)
+                self._execution.waits.check_has_permit(scope, part.label)
                 for ns in sorted(part.failed_subgraphs):
                     self._unsaved(self._outermost(part).task).abandon(ns)
                 self._unsaved(scope.inside).withdraw()
@@ -845,14 +846,6 @@ def check_subgraph(ns: str, found: CheckpointTuple | None) -> None:
 def _argument(value: object) -> object:
     """Return a digest of an argument, or its fields if it is an object that can't be converted to JSON."""
     return outline(value) if (digest := content_digest(value)) == content_digest(None) else digest
-
-
-def _only_waits(scope: Scope, waits: list[Wait]) -> bool:
-    """Return whether a scope has calls in progress, and each of them has come to one of these waits."""
-    chains = [each.inner_call.caller.scope.chain for each in waits if each.inner_call]
-    own = [chain[chain.index(scope) :] for chain in chains if scope in chain]
-    parallel_calls = sum(max(0, each.open_calls - 1) for each in {each for chain in own for each in chain})
-    return len(own) > parallel_calls
 
 
 def _innermost(part: Part, entered: Scope) -> Scope:
