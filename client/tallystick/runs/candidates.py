@@ -15,6 +15,7 @@ import itertools
 from collections import deque
 from typing import TYPE_CHECKING, Final, cast
 
+from tallystick._model.digests import digest_of
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import (
     ASK,
@@ -174,6 +175,8 @@ class Candidates:
     def _is_open(self, stored: StoredCall, call: Call | None = None) -> bool:
         """Return False for a stored call that nobody need ask for: it was replaced, or `done()` may have skipped it."""
         is_replaced = self._notes.get(DIVERGED, stored.id) or self._notes.get(KEPT, stored.id)
+        if call is None and self.was_passed_by_repeat(stored):
+            return False
         if is_replaced or not stored.origin.is_skippable:
             return not is_replaced
         if call is None:
@@ -183,6 +186,10 @@ class Candidates:
             return True
         own = not (origin.made_for or origin.within) or self._is_due(origin, stored, call.caller)
         return own and any(self._is_due(origin.outermost, stored, each) for each in callers)
+
+    def was_passed_by_repeat(self, stored: StoredCall) -> bool:
+        """Return whether a person has let a new call be made, without saying that it replaces this one."""
+        return self._notes.get(DIVERGED, repeat_key(stored)) is not None
 
     def _was_moved(self, stored: StoredCall, caller: Caller) -> bool:
         """Return whether a call that followed `done()` now comes before that question, or after another loop."""
@@ -207,6 +214,11 @@ class Candidates:
         if stored not in self._may_have_happened or stored.step is None:
             self._may_have_happened[stored] = await self._log.find(stored.name) is not None
         return self._may_have_happened[stored]
+
+
+def repeat_key(stored: StoredCall) -> str:
+    """Return the key of the note that `Candidates.was_passed_by_repeat` reads."""
+    return digest_of(["repeat", stored.id])
 
 
 def is_unmarked_effect(stored: StoredCall) -> bool:

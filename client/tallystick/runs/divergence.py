@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
-from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates
+from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates, repeat_key
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, STEP, call_name, call_parts, stored_label
@@ -69,13 +69,15 @@ logger.addFilter(lambda _record: not is_dry_run())
 
 
 class Decision(NamedTuple):
-    """A person's decision about a held call: it takes the place of a stored one, and either keeps it or is made.
+    """A person's decision about a held call: it either keeps a stored one or is made.
 
+    A call that is made replaces the stored one only if the person has named that, since it may be an added call.
     The note that applies it must withdraw `hold` in the same entry, so that a kill can't lose the decision.
     """
 
     stored: StoredCall
     keeps: bool
+    is_named: bool
     hold: Note
 
 
@@ -268,9 +270,9 @@ class Divergence:
                 self._warn_of_mix_up(call, decision.stored)
             await self._keep(call, decision.stored, decision.hold)
         else:
-            self._notes.add(
-                DIVERGED, decision.stored.id, {"new": call.name, "names": self._notes.drop([decision.hold])}
-            )
+            keys = (repeat_key(each) for each in passed if not self.candidates.was_passed_by_repeat(each))
+            key = decision.stored.id if decision.is_named else next(keys, digest_of([call.name]))
+            self._notes.add(DIVERGED, key, {"new": call.name, "names": self._notes.drop([decision.hold])})
 
     async def _only_tries_again(self, scope: Scope, *, has_origins: bool) -> bool:
         """Return whether the run or a step is tried again, and has passed over no call outside handlers so far."""

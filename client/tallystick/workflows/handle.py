@@ -212,6 +212,7 @@ class RunHandle(Generic[ResultT]):
             decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
                 made with its effect key. With "repeat", the call is made with a new key, or gets the run's cancel.
             call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit.
+                Without it, "repeat" replaces no stored call, so the run is also held at its next effect of that kind.
 
         Raises:
             Conflict: `RUN_CONFLICT`, the run isn't held.

@@ -138,7 +138,7 @@ class Hold:
             return None
         if verb == "keep" and stored.origin.is_of_other_turn(call.identity):
             return None  # The code has changed since the decision.
-        return Decision(stored, keeps=verb == "keep", hold=note)
+        return Decision(stored, keeps=verb == "keep", is_named=bool(chosen), hold=note)
 
     async def _save_decision(self) -> None:
         """Keep an unused decision for its call, since the run is held at another call first."""
@@ -190,6 +190,12 @@ class Hold:
         if call.caller.scope.inside:
             text += f". Until you decide, the step or tool around it runs again from its top every {HOLD_S:g} s"
         answers: list[JSON] = ["keep", "repeat"] if keepable else ["repeat"]
+        if earlier := next(filter(self._run.replay.divergence.candidates.was_passed_by_repeat, passed), None):
+            text += (
+                ". An earlier `repeat` has passed over a stored call too. If the code no longer makes that call, use "
+                f"`{shlex.join(['repeat', '--call', earlier.short_name])}`, so that it holds the run no more"
+            )
+            answers.append(f"repeat {earlier.short_name}")
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
         if len(passed) > 1:
             shown = "; ".join([await self._described(each) for each in passed[:_SHOWN]])

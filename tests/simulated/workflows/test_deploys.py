@@ -193,6 +193,25 @@ async def test_a_person_names_one_of_several_stored_calls(cluster, client):
         assert await run.result(timeout_s=20) == ["old 1", "old 2"]
 
 
+@pytest.mark.parametrize(("decision", "made"), [("keep", []), ("repeat", [7])])
+@simulated()
+async def test_repeating_an_added_call_leaves_the_stored_one_protected(cluster, client, decision, made):
+    async def body(agent):
+        for order in [7] if code.prompt == "old" else ["fee", "tax", 7, 8]:
+            await pay(order, code.prompt)
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        for _ in range(2):
+            await is_held(run)
+            await run.resolve("repeat")
+        stored = (await is_held(run)).detail.partition("`repeat --call ")[2].partition("`")[0]
+        await run.resolve(decision, call=stored if made else None)
+        await run.result(timeout_s=20)
+    assert [each[0] for each in bank] == [7, "fee", "tax", *made, 8]
+    assert not (await run.info()).warnings
+
+
 @simulated()
 async def test_a_decision_holds_for_arguments_that_differ_in_every_replay(cluster, client):
     numbers = itertools.count()

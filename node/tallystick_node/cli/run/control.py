@@ -245,7 +245,7 @@ async def _retry(connection: Connection, name: str, run_id: str) -> None:
 @click.command()
 @click.argument("names", metavar="[AGENT ID]", nargs=-1, shell_complete=complete_agent)
 @click.argument("decision", type=click.Choice(["keep", "repeat"], case_sensitive=False))
-@click.option("--call", metavar="NAME", help="The stored call that the new one replaces, if several fit.")
+@click.option("--call", metavar="NAME", help="The stored call that the new one replaces.")
 @selection_options
 @YES
 @connection_options
