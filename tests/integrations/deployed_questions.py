@@ -68,6 +68,31 @@ class DeployedQuestions:
 
         simulate(scenario)
 
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("tool", ["pay", "refund"])
+    def test_a_hold_compares_the_arguments_that_the_model_has_chosen(self, monkeypatch, tool):
+        monkeypatch.setitem(SCRIPTS, "return", [[(tool, 5)], [(tool, 6)]])
+
+        async def scenario(cluster, client):
+            deploy(partial(self.say, "return"))
+            async with client.worker(replayed):
+                run = await client.agent("ann").start(replayed)
+                for _ in range(2):
+                    await answer_all(cluster, client, value=True)
+                deploy(partial(self.say, "return", name="new"))
+                SCRIPTS["return"] = [[(tool, 6)], [(tool, 7)]]
+                await client.agent("ann").send("go on")
+                for is_other in (False, True):
+                    held = await is_held(run)
+                    assert ("chosen other arguments" in held.detail) == is_other
+                    assert "chosen other arguments" not in str(held.warnings)
+                    await run.resolve("keep", call=held.detail.split("`")[1].partition("--call ")[2] or None)
+                await run.result(timeout_s=60)
+            assert "chosen other arguments" in str((await run.info()).warnings)
+            assert len(world.bank) == 2
+
+        simulate(scenario)
+
     def test_a_kept_call_that_has_no_result_needs_an_approval_for_other_arguments(self, monkeypatch):
         monkeypatch.setitem(SCRIPTS, "return", [[("refund", 5)]])
 

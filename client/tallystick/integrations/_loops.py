@@ -241,6 +241,7 @@ class Loop:
         *,
         may_suspend: bool = False,
         is_tool: bool = False,
+        arguments: object = None,
         is_effect: bool = False,
         only_asks: bool = False,
         is_blocking: bool = False,
@@ -251,6 +252,7 @@ class Loop:
         Args:
             may_suspend: a wait in `body` suspends the run, and `body` then runs again from its top.
             is_tool: `body` calls a tool, which may have effects and may suspend the run.
+            arguments: those that the model has chosen for that tool.
             is_effect: the call stands for later effects, so a replay is checked here as it is before a tool.
             only_asks: `body` asks a question for the framework, and does nothing else.
             is_blocking: the tool is a plain function, which may finish after the run's cancel.
@@ -305,6 +307,7 @@ class Loop:
             is_tool=is_tool,
             is_effect=is_effect,
             loop_input=self.input_digest,
+            tool_input=_tool_input(arguments),
             only_asks=only_asks,
             on_admitted=note_unsaved,
             may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
@@ -467,7 +470,7 @@ class Loop:
         if is_dry_run() and self.awaits_approval(place, tool):
             approved.check_arguments()
         shown = approved.shown()
-        if not (was_asked or keeps_approval or is_hosted) and (kept := await self._kept_call(f"tool/{tool}", place)):
+        if not (was_asked or keeps_approval or is_hosted) and (kept := await self._kept_call(tool, place, arguments)):
             was_approved = notes.get(BEGUN, _approval_key(kept, shown))
             if was_approved or _scope().run.replay.has_result(kept):
                 _scope().record_call(kept)  # The call may wait for other approvals, whose checks must not find it.
@@ -484,12 +487,18 @@ class Loop:
             notes.add(BEGUN, key, {})
         return answer is True
 
-    async def _kept_call(self, label: str, place: JSON) -> str:
+    async def _kept_call(self, tool: str, place: JSON, arguments: JSON) -> str:
         """Return the name of the stored call that a person has let a tool call keep, or an empty string."""
-        scope, step = _scope(), replace(_STEP, label=label, name=label, is_tool=True, loop_input=self.input_digest)
+        scope, label, given = _scope(), f"tool/{tool}", _tool_input(arguments)
+        step = replace(_STEP, label=label, name=label, is_tool=True, loop_input=self.input_digest, tool_input=given)
         name = await check_before_approval(scope, step.call((self.id, place, None), {}), self.port_check)
         is_made_again = self.end and self.end.is_made_again(self._first_name(label, place))
         return "" if is_made_again else name
+
+
+def _tool_input(arguments: object) -> str:
+    """A model can send values that `digest_of` would refuse, such as huge numbers."""
+    return "" if arguments is None else digest_of(json.dumps(arguments, sort_keys=True, default=str))
 
 
 def _approval_key(name: str, arguments: JSON) -> str:

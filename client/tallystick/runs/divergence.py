@@ -237,6 +237,8 @@ class Divergence:
         problem = f"it calls {call.label}{_difference(call, passed[0])}, so that effect may happen twice"
         if self.first_new not in ("", call.label):
             problem += f". Its first new call was {self.first_new}"
+        if all(each.origin.has_other_tool_input(call.tool_input) for each in passed):
+            problem += ". The model has chosen other arguments than before, so this may be a different call"
         if _OTHER_KEY in problem:
             problem += (
                 ". If the code still uses the earlier key too, as after a change of order, this is a different call, "
@@ -268,6 +270,11 @@ class Divergence:
         elif decision.keeps:
             if decision.stored in mixed_up:
                 self._warn_of_mix_up(call, decision.stored)
+            elif decision.stored.origin.has_other_tool_input(call.tool_input):
+                self._notes.warn(
+                    f"`keep` has given {call.label} a stored call for which the model had chosen other arguments. If "
+                    "these were different calls, the new one hasn't happened, and the model may repeat the stored one"
+                )
             await self._keep(call, decision.stored, decision.hold)
         else:
             keys = (repeat_key(each) for each in passed if not self.candidates.was_passed_by_repeat(each))

@@ -37,8 +37,8 @@ class Origin:
         run_module: the same for the run's function.
         within: the steps of other functions for which `done()` had said no before, as `FUNCTION:STEP,...` in digests.
         outer: digests of the names of the steps that it was made in, with commas between them.
-        effect, identified_by, identity, given: as in `Call`. Each call of a framework's loop has the identity
-            `KEY/INPUT`, with the digests of that loop's key and count, and of its input.
+        effect, identified_by, identity, given, tool_input: as in `Call`. Each call of a framework's loop has the
+            identity `KEY/INPUT`, with the digests of that loop's key and count, and of its input.
         outer_done: for an effect inside a step that follows a "no" of `done()`, that step's `MADE_FOR/SITE/WITHIN`.
         classes, run_classes: the classes in the arguments of the step and of a plain run; see `identity.classes_in`.
         in_handler: "1" for an effect that was made while an exception was being handled.
@@ -58,6 +58,7 @@ class Origin:
     run_classes: str = ""
     in_handler: str = ""
     given: str = ""
+    tool_input: str = ""
 
     @property
     def outer_ids(self) -> list[str]:
@@ -106,6 +107,10 @@ class Origin:
         """Return whether this call was made in a loop with both another key and another input."""
         own, other = self.identity.partition("/")[2], identity.partition("/")[2]
         return bool(own and other) and own != other and not self.has_identity(identity)
+
+    def has_other_tool_input(self, tool_input: str) -> bool:
+        """Return whether a model is known to have given this call other arguments."""
+        return bool(self.tool_input and tool_input) and self.tool_input != tool_input
 
     def is_in_same_code(self, site: str) -> bool:
         """Return whether both places are known, and are in one function that has not changed."""

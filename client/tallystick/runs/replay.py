@@ -99,6 +99,7 @@ class Call:
         effect: "" if the call may be repeated with other arguments. Otherwise it stands for what the call acts on.
         identified_by, identity: for an effect with that option, the digests of its parameters and of their values.
         given: for a step with `identified_by`, the digest of all its arguments that are JSON.
+        tool_input: for a tool, the digest of the arguments that the model has chosen.
         once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
         is_limited, is_exclusive: it is a step with a limit, or enters a block whose limit has a concurrency.
         after_seq: where the newest of the stored results ended that its task has got before it.
@@ -132,6 +133,7 @@ class Call:
     identified_by: str = ""
     identity: str = ""
     given: str = ""
+    tool_input: str = ""
     once_per: tuple[str, ...] | None = None
     is_limited: bool = False
     is_exclusive: bool = False
@@ -493,7 +495,7 @@ class Replay:
         place = caller.made_for, site, call.module, self._module, caller.within, outer
         effect = call.effect, call.identified_by, call.identity, outer_done
         in_handler = "1" if call.effect and caller.handling is not None else ""
-        origin = Origin(*place, *effect, classes, self._classes, in_handler, call.given)
+        origin = Origin(*place, *effect, classes, self._classes, in_handler, call.given, call.tool_input)
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
         wait = wait or scope.counts.next(f"{call.digest}:{count}")

@@ -224,7 +224,7 @@ class Run:
                 agent, *key_and_count = cast("list[JSON]", identity["loop"])
                 call.identity = f"{digest_of(key_and_count)}/{step.loop_input}"
                 if is_effect:
-                    call.effect, call.identified_by = digest_of(agent), "loop"
+                    call.effect, call.identified_by, call.tool_input = digest_of(agent), "loop", step.tool_input
         elif step.identified_by:
             call.given = digest_of(step.as_json(step_call.arguments, None))
         if step.name is None:

@@ -59,6 +59,7 @@ class StepFunction:
         is_tool: it calls a tool in the loop of a framework's agent, and so counts as an effect.
         is_effect: it is another call of such a loop that counts as an effect.
         loop_input: for a call of such a loop, the digest of that loop's prompt and context.
+        tool_input: as in `Call`.
         only_asks: it asks a question for a framework, and runs no code of the program.
         may_clean_up: False for an adapter's own call, such as that of a model, which has no cleanup of the program.
         on_admitted: is called once neither a hold nor a cancel has stopped the call.
@@ -77,6 +78,7 @@ class StepFunction:
     is_tool: bool = field(default=False, kw_only=True)
     is_effect: bool = field(default=False, kw_only=True)
     loop_input: str = field(default="", kw_only=True)
+    tool_input: str = field(default="", kw_only=True)
     only_asks: bool = field(default=False, kw_only=True)
     may_clean_up: bool = field(default=True, kw_only=True)
     on_admitted: Callable[[], None] | None = field(default=None, compare=False, kw_only=True)

@@ -241,7 +241,7 @@ class RunHandle(Generic[ResultT]):
                     command = resolve_command(self._store.namespace, self._agent, self._id, verb, "--call", names[0])
                     advice = (
                         f"name a stored call, as in `{command}`, or with call= in Python. `tallystick run show` has "
-                        f"their times and results. These calls fit, and the oldest is first: {', '.join(names)}"
+                        f"their times and results. These calls fit: {', '.join(names)}"
                     )
                 elif verb in answers:
                     advice = "name no call"

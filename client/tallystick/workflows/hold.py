@@ -184,6 +184,7 @@ class Hold:
     ) -> None:
         _, agent, branch = self._run.agent
         keepable = [each for each in passed if await self._can_keep(call, each)]
+        keepable.sort(key=lambda each: each.origin.has_other_tool_input(call.tool_input))  # The first is suggested.
         text = f"it is held, because {self._explained(call, passed, problem, keepable)}"
         if self._stored.outputs and not self._cancellation.is_wanted:
             text += ". If a replaced step has emitted text, the run's output keeps both that and the new text"

@@ -314,7 +314,7 @@ class DurableCopies:
             verdicts = await _judge(tool, agents.ToolOutputGuardrailData(context, agent, output))
             return {"output": plain, "verdicts": verdicts}
 
-        place = self._places[context.tool_call_id]
+        place, chosen = self._places[context.tool_call_id], _parsed(arguments)
         if self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
             return REFUSED
         with suppress(json.JSONDecodeError):  # The tool reports that to the model.
@@ -327,7 +327,7 @@ class DurableCopies:
             set_output(UNRELEASED if tool.tool_output_guardrails else stored.get("output", stored.get("final")))
 
         call = partial(self.loop.call, is_tool=True, is_blocking=_is_blocking(tool), on_outcome=fill_in)
-        stored = await self._in_tool(call(f"tool/{tool.name}", place, attempt, retry))
+        stored = await self._in_tool(call(f"tool/{tool.name}", place, attempt, retry, arguments=chosen))
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
             context.usage.add(skipped := deserialize_usage(stored["usage"]))

@@ -400,7 +400,11 @@ class _Step:
             return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
 
         keep, blocks = partial(_keep_outcome, _RUNNING.get(), ctx, codec) if is_tool else None, _is_blocking(params)
-        stored = await loop.call(label, place, attempt, retry, is_tool=is_tool, is_blocking=blocks, on_outcome=keep)
+        calls = _last_calls(ctx) if is_tool else []
+        chosen = next((each.args_as_dict() for each in calls if each.tool_call_id == ctx.tool_call_id), None)
+        stored = await loop.call(
+            label, place, attempt, retry, is_tool=is_tool, arguments=chosen, is_blocking=blocks, on_outcome=keep
+        )
         if isinstance(kind, durable.ModelRequestId):
             check_own_reply(self.name, stored, is_openai=False)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
@@ -545,11 +549,15 @@ def _details(ctx: RunContext[Any]) -> object:
     return [said, instructions, ctx.model.model_name, _loops.outline(ctx.deps)]
 
 
+def _last_calls(ctx: RunContext[Any]) -> list[ToolCallPart]:
+    return next((each.tool_calls for each in reversed(ctx.messages) if isinstance(each, ModelResponse)), [])
+
+
 def _place(ctx: RunContext[Any], call_id: str | None) -> JSON:
     """Return the number of the model call, with the position of a tool call in its reply."""
     if call_id is None:
         return ctx.run_step
-    calls = next((each.tool_calls for each in reversed(ctx.messages) if isinstance(each, ModelResponse)), [])
+    calls = _last_calls(ctx)
     return [ctx.run_step, next((at for at, call in enumerate(calls) if call.tool_call_id == call_id), call_id)]
 
 
