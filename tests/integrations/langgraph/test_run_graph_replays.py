@@ -10,7 +10,8 @@ from langgraph.func import task
 from langgraph.types import RetryPolicy, interrupt
 
 import tallystick
-from tallystick.integrations.langgraph import TallystickSaver, aonce, run_graph
+from tallystick.integrations.langgraph import TallystickSaver, aonce, once, run_graph
+from tallystick.runs.pitfalls import warn_once
 from tests.integrations.durable_scenario import INPUT_TOKENS, pay, simulate, world
 from tests.integrations.langgraph.test_run_graph import (
     Model,
@@ -41,6 +42,18 @@ def test_the_effect_of_a_finished_node_is_not_missed(caplog):
     deploy(sequence(lambda: aonce("mail", count, "mail"), asks))
     assert outcome(job, answers=["yes"]).result == [1, "yes"]
     assert "twice" not in caplog.text
+
+
+async def test_a_blocking_effect_is_not_taken_for_a_write_outside_a_step(endpoints, namespace, caplog):
+    @tallystick.workflow
+    async def mailing(agent):
+        return await run_graph(agent, sequence(lambda: asyncio.to_thread(once, "mail", str, "sent")), {"log": []})
+
+    warn_once.cache_clear()
+    async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(mailing):
+        run = await client.agent("ann").start(mailing)
+        assert await run.result(timeout_s=WITHIN_S) == {"log": ["sent"]}
+    assert "outside a step" not in caplog.text
 
 
 async def in_turn(function, varies):

@@ -25,6 +25,7 @@ from tallystick._model.names import quote
 from tallystick._util.caller_thread import run_with_callbacks
 from tallystick._util.must_await import must_await
 from tallystick.errors import Conflict, Invalid, TallystickError, Unavailable
+from tallystick.integrations._uncounted_calls import setting
 from tallystick.integrations.langgraph import reading, runs
 from tallystick.integrations.langgraph.effect_calls import EffectCall, Slots, Taken, ToolCalls
 from tallystick.integrations.langgraph.history import History
@@ -32,6 +33,7 @@ from tallystick.integrations.langgraph.names import Place, effects_agent
 from tallystick.integrations.langgraph.nested_effects import locked, warn_if_repeated
 from tallystick.integrations.langgraph.saver import SaverParts, TallystickSaver, parts_of
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
+from tallystick.runs.current import IN_ADAPTER
 from tallystick.runs.lasting import unwatched
 
 T = TypeVar("T")
@@ -85,7 +87,7 @@ def once(
         return client, asyncio.get_running_loop()
 
     client, loop = task.saver.connection.run(located)
-    with task.call:
+    with task.call, setting(IN_ADAPTER, value=True):  # `connection.call` sets this for `aonce`.
         return run_with_callbacks(
             loop,
             lambda coroutine: asyncio.run_coroutine_threadsafe(coroutine, loop),
