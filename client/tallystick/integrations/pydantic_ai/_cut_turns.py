@@ -33,7 +33,7 @@ def was_cut(caller: Scope, turn: Conversation) -> bool:
     note = caller.run.replay.notes.get(BEGUN, digest_of(["cut turns", turn.conversation_id]))
     if note is None or (turn.revision and turn.new_message_index is None):  # Without a revision, all are new.
         return False
-    return any(each in note.value["turns"] for each in _replies(turn.messages[turn.new_message_index :]))
+    return any(each in note.value["turns"] for each in replies_in(turn.messages[turn.new_message_index :]))
 
 
 async def save_rest(
@@ -41,15 +41,12 @@ async def save_rest(
 ) -> list[ConversationEntry]:
     """Append those of a turn's messages that its conversation lacks."""
     name, notes = turn.conversation_id, caller.run.replay.notes
-    replies, entries = _replies(messages), list[ConversationEntry]()
+    replies, entries = replies_in(messages), list[ConversationEntry]()
 
     async def append(_key: str) -> JSON:
         with outside_runs():
             newest = await store.load(name, scope=scope) or Conversation(conversation_id=name)
-            if rest := _unsaved(messages, newest.messages):
-                newest.messages += rest
-                newest.usage = max(turn.usage, newest.usage, key=lambda each: each.requests)
-                newest.deferred_tool_requests = turn.deferred_tool_requests
+            if add_rest(newest, turn, messages):
                 entries.extend(await store.save(newest, scope=scope))
         return None
 
@@ -61,21 +58,31 @@ async def save_rest(
     return entries
 
 
+def add_rest(newest: Conversation, turn: Conversation, messages: list[ModelMessage]) -> bool:
+    """Add those of a turn's messages that a loaded conversation lacks, and return whether there are any."""
+    if rest := _unsaved(messages, newest.messages):
+        newest.messages += rest
+        newest.usage = max(turn.usage, newest.usage, key=lambda each: each.requests)
+        newest.deferred_tool_requests = turn.deferred_tool_requests
+    return bool(rest)
+
+
 def _unsaved(messages: list[ModelMessage], saved: list[ModelMessage]) -> list[ModelMessage]:
     """Return what follows the last saved reply and the saved results of its tool calls."""
-    known = _replies(saved)
-    at, saved_at = max(((at, known[key]) for key, at in _replies(messages).items() if key in known), default=(-1, 0))
+    known = replies_in(saved)
+    at, saved_at = max(((at, known[key]) for key, at in replies_in(messages).items() if key in known), default=(-1, 0))
     rest = messages[at + 1 :]
-    if at >= 0 and any(map(_has_results, saved[saved_at + 1 : saved_at + 2])):
-        return list(dropwhile(_has_results, rest))
+    if at >= 0 and any(map(has_results, saved[saved_at + 1 : saved_at + 2])):
+        return list(dropwhile(has_results, rest))
     return rest
 
 
-def _has_results(message: ModelMessage) -> bool:
+def has_results(message: ModelMessage) -> bool:
+    """Return whether a message answers tool calls."""
     return message.kind == "request" and any(hasattr(part, "tool_call_id") for part in message.parts)
 
 
-def _replies(messages: list[ModelMessage]) -> dict[str, int]:
+def replies_in(messages: list[ModelMessage]) -> dict[str, int]:
     """Return the positions of the model's replies, by keys that are the same in each execution."""
     return {
         digest_of([each.timestamp.isoformat(), *(call.tool_call_id for call in each.tool_calls)]): at

@@ -41,6 +41,7 @@ from tallystick.integrations._loops import SCOPES_WITH_LOOPS
 from tallystick.integrations._values import pack, unpack, unpack_all
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, save_rest, was_cut
 from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row
+from tallystick.integrations.pydantic_ai._late_turns import IN_TURNS, save_late, warning_if_unsaved
 from tallystick.runs.identity import call_digest
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
@@ -106,18 +107,28 @@ class TallystickConversationStore(Connected, ConversationStore):
         """
         if isinstance(conversation, StreamedRunResult):
             conversation = conversation.result
-        if (caller := CURRENT.get()) and caller in SCOPES_WITH_LOOPS:
-            turn = conversation.conversation if isinstance(conversation, AgentRunResult) else conversation
+        if (caller := CURRENT.get()) is None or caller not in SCOPES_WITH_LOOPS:
+            with _recording():
+                return await super().save(conversation, **options)
+        turn = conversation.conversation if isinstance(conversation, AgentRunResult) else conversation
+        with warning_if_unsaved(caller, turn):
             if was_cut(caller, turn):
                 messages = turn.messages[turn.new_message_index :]
                 return await save_rest(caller, self, turn, messages, options.get("scope"))
-        with _recording():
-            return await super().save(conversation, **options)
+            try:
+                with _recording():
+                    return await super().save(conversation, **options)
+            except ConversationConflict:
+                if isinstance(conversation, Conversation) or (caller, turn.conversation_id) not in IN_TURNS.get():
+                    raise
+            return await save_late(self, turn, options.get("scope"))
 
     def turn(self, conversation_id: str, *, scope: str | None = None) -> AbstractAsyncContextManager[Conversation]:
         """Load or begin a conversation for one run of an agent. This needs Pydantic AI 2.82.
 
         If a workflow's turn is cancelled or times out after a tool call, it is saved as far as it got, in `scope`.
+        If another turn was saved meanwhile, a workflow's `save(result)` appends this one. It still conflicts after a
+        deletion, if deferred tool calls lie between the turns, or if this one has rewritten the history.
 
         Example:
             async with store.turn("ann") as conversation:

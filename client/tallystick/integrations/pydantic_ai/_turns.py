@@ -16,7 +16,9 @@ from pydantic_ai.messages import ModelMessage, ModelResponse, ToolReturnPart, re
 
 from tallystick.integrations._loop_ends import saves_cut_turn
 from tallystick.integrations._loops import NO_RESULT, Loop, is_cancelled
+from tallystick.integrations._uncounted_calls import setting
 from tallystick.integrations.pydantic_ai._cut_turns import save_rest
+from tallystick.integrations.pydantic_ai._late_turns import IN_TURNS
 from tallystick.integrations.pydantic_ai._turn_places import TurnPlace
 from tallystick.runs.current import CURRENT
 from tallystick.runs.scope import Scope
@@ -77,6 +79,7 @@ async def open_turn(
         place = TurnPlace(caller, execution, conversation_id)
     with (
         place.entered(partial(digests, caller)) if caller and place else nullcontext(),
+        setting(IN_TURNS, (*IN_TURNS.get(), (place.scope, conversation_id))) if place else nullcontext(),
         capture_run_conversation() as captured,
     ):
         around = OPEN_TURN.get()
