@@ -250,7 +250,7 @@ class Permits:
             except BaseException:
                 self._give_up(permit)
                 raise
-        if permit.is_held and permit.limit.concurrency:
+        if permit.is_held:
             self._taken[permit.name] = permit
 
     async def _borrow(self, permit: Permit, lender: Permit, call: Call) -> bool:

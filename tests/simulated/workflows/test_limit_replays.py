@@ -64,6 +64,28 @@ async def test_a_tool_gets_the_timeout_of_its_wait_and_has_its_permit_again(clus
         assert await run.result(timeout_s=200) == [True]
 
 
+@tallystick.workflow
+async def acts_after_answers(agent):
+    async def tool():
+        await agent.ask("Book?")
+        return asyncio.get_running_loop().time()
+
+    with open_loop("bot") as loop:
+        retry = LoopOptions(None, {"limit": RATE}, None).tool
+        calls = [loop.call("tool/book", at, tool, retry, is_tool=True) for at in range(2)]
+        return await asyncio.gather(*calls, work(30))  # The step keeps the run on its worker.
+
+
+@simulated()
+async def test_tools_that_get_their_answers_together_keep_to_their_rate(cluster, client):
+    async with client.worker(acts_after_answers):
+        run = await client.agent("a").start(acts_after_answers)
+        await asyncio.sleep(10)
+        await asyncio.gather(*[client.answer(each.id, value=True) async for each in client.questions()])
+        first_s, second_s, _ = await run.result(timeout_s=60)
+    assert abs(second_s - first_s) > 2.5
+
+
 async def ask_twice(agent):
     return await asyncio.gather(agent.ask("Flight?"), agent.ask("Hotel?"))
 
