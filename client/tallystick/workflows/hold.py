@@ -11,7 +11,7 @@ import logging
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, to_time
@@ -19,7 +19,8 @@ from tallystick._model.question_names import id_of_hold
 from tallystick._model.shaped import without_shape
 from tallystick.errors import NotFound, TallystickError
 from tallystick.runs.divergence import Decision
-from tallystick.runs.identity import ASK, CHILD, LIMIT
+from tallystick.runs.identity import ASK, CHILD, LIMIT, STEP
+from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import HELD, Note
 from tallystick.runs.previews import preview_of
 from tallystick.runs.questions import Question, Questions
@@ -34,8 +35,8 @@ from tallystick.workflows.waits import Waits
 HOLD_S: Final = 300.0
 """A held run is replayed again after this long, in case its earlier code has come back."""
 
-BEFORE_RESULTS: Final = ". The oldest are "
-"""From here on, the text of a hold shows stored results, which belong in no error."""
+BEFORE_RESULTS: Final = ". The log has "
+"""From here on, the text of a hold shows stored results and arguments, which belong in no error."""
 
 _SHOWN: Final = 5
 _KEY: Final = digest_of(HELD)
@@ -68,6 +69,7 @@ class Hold:
         self._waits, self._suspension, self._cancellation = waits, suspension, cancellation
         run.replay.divergence.is_strict = is_strict
         self._earlier: Note | None = None
+        self._log = cast("AgentLog", run.replay.log)
         self._answer = ""
         self._is_unanswered = False
 
@@ -160,6 +162,8 @@ class Hold:
             note = self._earlier
             can_keep = [await self._can_keep(call, each) for each in passed]
             about = {"stored": names, "can_keep": can_keep, "is_cancelled": knows_cancel}
+            if self._log.writer.calls.has_previews:  # Such a worker replaces a question that lacks the arguments.
+                about["has_previews"] = True
             if note is not None and self._is_unanswered and about.items() <= note.value.items():
                 self._earlier = None  # Its question stays.
             else:
@@ -199,10 +203,10 @@ class Hold:
             answers.append(f"repeat {earlier.short_name}")
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
         if len(passed) > 1:
-            shown = "; ".join([await self._described(each) for each in passed[:_SHOWN]])
-            text += f". {len(passed)} stored calls fit, so choose the right one with --call{BEFORE_RESULTS}{shown}"
+            text += f". {len(passed)} stored calls fit, so choose the right one with --call"
             answers = ["repeat", *(f"keep {each.short_name}" for each in keepable)]
             answers += [f"repeat {each.short_name}" for each in passed]
+        text += await self._comparison(call, passed)
         schema: JSON = {"type": "string", "enum": answers}
         await self._people.store(Question(question_id, agent, branch, self._run.name, text, schema, now_unix_ms))
 
@@ -253,9 +257,21 @@ class Hold:
     def _id(self, note: Note) -> str:
         return id_of_hold(self._stored.token, note.name)
 
+    async def _comparison(self, call: Call, passed: Sequence[StoredCall]) -> str:
+        """Describe the stored calls and the new one. Arguments are stored only by a client with `previews`."""
+        given = call.step.given if call.step and call.effect == STEP else {}
+        if len(passed) < 2 and not (given and passed):
+            return ""
+        text = BEFORE_RESULTS + "; ".join([await self._described(each) for each in passed[:_SHOWN]])
+        if given and self._log.writer.calls.has_previews:
+            return f"{text}. The new call has {preview_of(given, self._run.replay.guard)}"
+        return f"{text}. A worker with --previews also shows the new call's arguments" if given else text
+
     async def _described(self, stored: StoredCall) -> str:
         replay = self._run.replay
         found = await replay.log.find(stored.name)
         outcome = preview_of({"result": found.result}, replay.guard) if found and found.is_completed else "unfinished"
         begun = f", begun {to_time(stored.step.begun_unix_ms):%Y-%m-%d %H:%M:%S} UTC" if stored.step else ""
-        return f"{stored.short_name}{begun}, {outcome}"
+        preview = (await self._log.agent.steps.get(stored.name)).preview if found else ""
+        given = f", called with {preview}" if preview else ""
+        return f"{stored.short_name}{begun}{given}, {outcome}"

@@ -183,7 +183,7 @@ async def test_a_person_names_one_of_several_stored_calls(cluster, client):
 
     run = await before_deploy(client, body)
     async with client.worker(deployed, strict=True):
-        oldest = (await is_held(run)).detail.partition("The oldest are ")[2].split(", ")[0]
+        oldest = (await is_held(run)).detail.partition("The log has ")[2].split(", ")[0]
         assert 'result="old 2"' in (await run.info()).detail
         with pytest.raises(Invalid, match=oldest):
             await run.resolve("keep")
@@ -191,6 +191,21 @@ async def test_a_person_names_one_of_several_stored_calls(cluster, client):
         await is_held(run)
         await run.resolve("keep")
         assert await run.result(timeout_s=20) == ["old 1", "old 2"]
+
+
+@pytest.mark.parametrize("had_previews", [True, False])
+@simulated()
+async def test_a_hold_shows_arguments_only_with_previews(cluster, client, caplog, had_previews):
+    client._calls.has_previews = had_previews
+    run = await before_deploy(client, refund)
+    async with client.worker(deployed, strict=True):
+        detail = (await is_held(run)).detail
+        assert 'result="old"' in detail
+        assert ('called with order=7, text="old"' in detail) == ("order=7" in detail) == had_previews
+        client._calls.has_previews = True
+        await asyncio.sleep(HOLD_S + 10)
+        assert 'The new call has order=7, text="new"' in (await is_held(run)).detail
+    assert "order=7" not in caplog.text
 
 
 @pytest.mark.parametrize(("decision", "made"), [("keep", []), ("repeat", [7])])
