@@ -23,10 +23,13 @@ from typing import Final
 from tallystick_node.consensus.limits import APPLY_BATCH_ENTRIES
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
-from tallystick_node.core.state_machine import Event
+from tallystick_node.core.access import Checked
+from tallystick_node.core.idempotency import is_erased_key
+from tallystick_node.core.state_machine import Command, Event, Outcome
+from tallystick_node.core.types import Refusal
 from tallystick_node.feed.feed import Feed
 from tallystick_node.services.applier import Outcomes, apply_journal
-from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError, StorageError
+from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, DiskFullError, StorageError
 from tallystick_node.storage.files import FileSystem, RealFiles, write_whole
 from tallystick_node.storage.journal.journal import Journal
 from tallystick_node.storage.state.database import Database
@@ -74,6 +77,7 @@ class ErasedFiles:
         self._marked = self._read_mark()
         self._seen_count = self._erasures.count
         self._due = asyncio.Event()
+        self._has_late_write = False
         self._failure = ""
         self._step = ""
         self._segment_for = self._segment_index = 0
@@ -82,7 +86,7 @@ class ErasedFiles:
     @property
     def finished(self) -> int:
         """Number of the newest erasure of which the files have nothing any more."""
-        return min(self._erasures.rewritten, self._marked)
+        return 0 if self._has_late_write else min(self._erasures.rewritten, self._marked)
 
     @property
     def waits(self) -> str:
@@ -98,6 +102,24 @@ class ErasedFiles:
             self._seen_count = count
             self._feed.drop_events()
             self._database.reads.drop_states()
+
+    def on_refusal(self, command: Command, outcome: Outcome) -> None:
+        """Clean the journal again after a delayed write of an erased agent. It is refused, but its entry has data."""
+        metadata = outcome.metadata if isinstance(outcome, Refusal) else {}
+        if "erased" in metadata or "run_is_gone" in metadata or self._has_erased_key(command):
+            self._has_late_write = True
+            self._due.set()
+
+    def _has_erased_key(self, command: Command) -> bool:
+        """An old lease or old access rules stop a write before its key is looked at."""
+        write = command.command if isinstance(command, Checked) else command
+        target, idempotency = getattr(write, "target", None), getattr(write, "idempotency", None)
+        try:
+            return bool(
+                target and idempotency and is_erased_key(self._erasures, target, idempotency.key, write.time_unix_ms)
+            )
+        except DiskFailedError:  # The entry has been applied, so this must not look like a failure to apply it.
+            return True
 
     async def run(self) -> None:
         """Clean the files whenever it is necessary, until cancelled."""
@@ -117,6 +139,9 @@ class ErasedFiles:
                 await asyncio.sleep(RETRY_S)
 
     async def _clean(self, number: int) -> None:
+        if self._has_late_write:
+            await self._mark(0)  # A restart must not forget it.
+            self._has_late_write, self._segment_for = False, 0
         index = self._database.applied_index
         if max(self._marked, self._segment_for) < number:
             await self._between_cycles(self._journal.start_segment)
@@ -132,8 +157,8 @@ class ErasedFiles:
         self._step = "a backup or a snapshot uses an older copy of its database"
         while copies := copies & self._names(EXPORT_PREFIX, *_RECEIVED):  # noqa: ASYNC110 - files have no event
             await asyncio.sleep(_POLL_S)
-        await asyncio.to_thread(write_whole, self._files, self._folder / MARK_NAME, b"%d\n" % number)
-        self._marked, self._step = number, ""
+        await self._mark(number)
+        self._step = ""
         log.info("removed erased data from the files", extra={"event": "erasure_finished", "number": number})
 
     async def _rewrite(self) -> None:
@@ -219,6 +244,10 @@ class ErasedFiles:
 
     def _names(self, *prefixes: str) -> set[str]:
         return {name for name in RealFiles().list_names(self._folder) if name.startswith(prefixes)}
+
+    async def _mark(self, number: int) -> None:
+        await asyncio.to_thread(write_whole, self._files, self._folder / MARK_NAME, b"%d\n" % number)
+        self._marked = number
 
     def _read_mark(self) -> int:
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -16,6 +16,19 @@ from tallystick_node.versions import Since
 from tests.cluster.harness.erase import plant
 from tests.simulated.harness.removal import database_path, refused, tables_with
 from tests.simulated.removal.test_erase import SECRET, nodes_with, play
+
+
+@contextmanager
+def proposals(monkeypatch):
+    proposed, propose = [], ReplicatedLog._propose
+
+    async def recording(log, data, timeout_s):
+        proposed.append((log, data))
+        return await propose(log, data, timeout_s)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ReplicatedLog, "_propose", recording)
+        yield proposed
 
 
 async def names(client):
@@ -40,6 +53,8 @@ def test_an_attempt_that_the_network_held_back_does_not_create_the_agent():
             cluster.heal()
             with refused(Reason.KEY_REUSED, erased="true"):
                 await late
+        await cluster.sleep(10)
+        assert nodes_with(cluster) == []
         await cluster.restart(*cluster.node_ids)
         assert (await client.agent("a").erase()).is_complete
         with refused(Reason.KEY_REUSED, erased="true"):
@@ -53,15 +68,9 @@ def test_an_attempt_that_the_network_held_back_does_not_create_the_agent():
 def test_no_command_that_was_applied_before_creates_an_agent(monkeypatch):
     """Each command is proposed again, as by a node that was stalled for longer than keys are refused."""
     monkeypatch.setattr(limits, "ERASED_KEYS_MS", 1000)
-    proposed, propose = [], ReplicatedLog._propose
-
-    async def recording(log, data, timeout_s):
-        proposed.append((log, data))
-        return await propose(log, data, timeout_s)
 
     async def scenario(cluster, client):
-        with monkeypatch.context() as patch:
-            patch.setattr(ReplicatedLog, "_propose", recording)
+        with proposals(monkeypatch) as proposed:
             await plant(client, "a", SECRET)
             await client.agent("a").copy_to("copy")
             for team in (("first", "second"), ("third", "fourth")):
@@ -77,6 +86,22 @@ def test_no_command_that_was_applied_before_creates_an_agent(monkeypatch):
             await log.propose(data, 5.0)
         assert len(proposed) > 20 and await tables_with(cluster, SECRET) == {"chunk_contents"}  # of a late upload
         assert await names(client) == []
+
+    play(scenario, nodes=1)
+
+
+def test_an_attempt_under_an_old_lease_leaves_the_journal_too(monkeypatch):
+    async def scenario(cluster, client):
+        agent = client.agent("a")
+        async with agent.lease():
+            with proposals(monkeypatch) as proposed:
+                await agent.append(ops.set("/text", SECRET))
+        assert (await agent.erase()).is_complete
+        ((log, data),) = proposed
+        await log.propose(data, 5.0)
+        assert nodes_with(cluster) == ["a"]
+        await cluster.sleep(10)
+        assert nodes_with(cluster) == []
 
     play(scenario, nodes=1)
 
