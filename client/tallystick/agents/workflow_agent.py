@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, cast
 
 from tallystick._model.conversion import encode_object, to_json
-from tallystick._model.json import JSON, encode, key_text
+from tallystick._model.json import JSON, decode, encode, key_text
 from tallystick._model.log import Consistency, Snapshot
 from tallystick._util.signatures import annotation
 from tallystick.agents.agent import Agent
@@ -79,6 +79,21 @@ class WorkflowAgent(Agent):
         self._seen_state = self._calls.redacted(self.name, encode_object(plain), is_model=plain is not state)
         return saved
 
+    async def _warn_if_overwriting(self, execution: Execution, state: Any) -> None:
+        """A retry gets the states that it read before it failed, although later runs may have changed them."""
+        if execution.saves.has_overwritten or not (execution.retries and execution.saves.replayed_reads):
+            return
+        execution.saves.has_overwritten = True
+        seen, notes = self._seen_state, execution.run.replay.notes
+        newest = await Agent.read(self)
+        self._seen_state = seen
+        if newest.state not in (decode(seen), as_state(state)):
+            notes.warn(
+                f"a retried run of agent {self.name} has overwritten changes that it hadn't read. To see them, use "
+                f"`agent.read(seq={newest.seq})`. Write with `agent.append`, or read the state right before you save it"
+            )
+            await notes.write()
+
     async def step(self, name: str, effect: Effect, *args: Any, **options: Any) -> JSON:
         if (found := _outside_steps(self)) is None or found[1].inside:
             return await super().step(name, effect, *args, **options)
@@ -125,6 +140,8 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
 
         async def once(key: str) -> JSON:
             keyed = {**options, "idempotency_key": key_text(options.get("idempotency_key")) or key}
+            if write is Agent.save and not options.get("merge"):
+                await agent._warn_if_overwriting(found[0], args[0])  # noqa: SLF001 - this wraps its own methods
             try:
                 return to_json(await write(agent, *args, **keyed))
             except Refused as error:

@@ -516,7 +516,8 @@ def _past_unix_ms(field: str, time: datetime | timedelta | None, now_unix_ms: in
 def _warn_of_later_writes(retried: workflow_pb2.RunResponse) -> None:
     if retried.has_later_writes:
         logger.warning(
-            "agent %s has been written to since run %s failed; the run still sees the states that it read then",
+            "agent %s has been written to since run %s failed; the run still sees the states that it read then, "
+            "so it may overwrite those changes",
             retried.run.agent,
             retried.run.id,
         )

@@ -1,0 +1,35 @@
+"""A retry that saves a state which it has read before later runs changed it."""
+
+import pytest
+
+import tallystick
+from tests.simulated.workflows.harness import happened, has_status, simulated
+
+pytestmark = pytest.mark.slow
+
+
+@tallystick.workflow
+async def saves(agent, text, reads_again):
+    state = await agent.get_state()
+    if not happened:
+        happened.append("failed")
+        raise ValueError
+    state = await agent.get_state() if reads_again else state
+    await agent.save({**state, text: 1})
+    await agent.save({**state, text: 2})
+
+
+@pytest.mark.parametrize(
+    ("is_overtaken", "reads_again", "warnings"), [(True, False, 1), (True, True, 0), (False, False, 0)]
+)
+@simulated()
+async def test_a_retry_says_where_the_overwritten_state_is(cluster, client, is_overtaken, reads_again, warnings):
+    agent = client.agent("a")
+    async with client.worker(saves):
+        await has_status(run := await agent.start(saves, "first", reads_again), "failed")
+        if is_overtaken:
+            await has_status(await agent.start(saves, "later", reads_again), "done")
+        await run.retry()
+        await run.result(timeout_s=60)
+    seqs = [int(each.partition("seq=")[2].partition(")")[0]) for each in (await run.info()).warnings]
+    assert [(await agent.read(seq=seq)).state for seq in seqs] == [{"later": 2}] * warnings
