@@ -57,6 +57,7 @@ from tallystick.integrations.pydantic_ai._checks import (
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._streams import counted_if_cut, metered
 from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn, Outcome
+from tallystick.integrations.pydantic_ai._unsaved import note_finished
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.current import CURRENT
 from tallystick.runs.pitfalls import warn_once
@@ -253,7 +254,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                     "it its own TallystickDurability(), or no limit or budget counts its calls"
                 )
             loop.tool_calls.check_reached()
-            loop.unsaved.withdraw()
+            note_finished(loop, ctx.conversation_id, result.new_messages())
             fields = "timestamp", "record_id", "run_id", "conversation_id"  # The ids can't change while the agent runs.
             if "run_id" in restore_stamps(loop, 0, result.new_messages(), *fields):
                 _REORDERED.add(loop.scope)

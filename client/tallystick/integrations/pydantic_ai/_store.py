@@ -41,7 +41,8 @@ from tallystick.integrations._loops import SCOPES_WITH_LOOPS
 from tallystick.integrations._values import pack, unpack, unpack_all
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, save_rest, was_cut
 from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row
-from tallystick.integrations.pydantic_ai._late_turns import IN_TURNS, save_late, warning_if_unsaved
+from tallystick.integrations.pydantic_ai._late_turns import save_late
+from tallystick.integrations.pydantic_ai._unsaved import IN_TURNS, warning_if_unsaved, withdraw_finished
 from tallystick.runs.identity import call_digest
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
@@ -107,10 +108,12 @@ class TallystickConversationStore(Connected, ConversationStore):
         """
         if isinstance(conversation, StreamedRunResult):
             conversation = conversation.result
+        turn = conversation.conversation if isinstance(conversation, AgentRunResult) else conversation
         if (caller := CURRENT.get()) is None or caller not in SCOPES_WITH_LOOPS:
             with _recording():
-                return await super().save(conversation, **options)
-        turn = conversation.conversation if isinstance(conversation, AgentRunResult) else conversation
+                entries = await super().save(conversation, **options)
+            withdraw_finished(turn.conversation_id, turn.messages)  # A step may save its workflow's turn.
+            return entries
         with warning_if_unsaved(caller, turn):
             if was_cut(caller, turn):
                 messages = turn.messages[turn.new_message_index :]
@@ -119,7 +122,7 @@ class TallystickConversationStore(Connected, ConversationStore):
                 with _recording():
                     return await super().save(conversation, **options)
             except ConversationConflict:
-                if isinstance(conversation, Conversation) or (caller, turn.conversation_id) not in IN_TURNS.get():
+                if isinstance(conversation, Conversation) or (caller, turn.conversation_id) not in IN_TURNS.get({}):
                     raise
             return await save_late(self, turn, options.get("scope"))
 

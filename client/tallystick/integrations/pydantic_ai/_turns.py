@@ -16,10 +16,9 @@ from pydantic_ai.messages import ModelMessage, ModelResponse, ToolReturnPart, re
 
 from tallystick.integrations._loop_ends import saves_cut_turn
 from tallystick.integrations._loops import NO_RESULT, Loop, is_cancelled
-from tallystick.integrations._uncounted_calls import setting
 from tallystick.integrations.pydantic_ai._cut_turns import save_rest
-from tallystick.integrations.pydantic_ai._late_turns import IN_TURNS
 from tallystick.integrations.pydantic_ai._turn_places import TurnPlace
+from tallystick.integrations.pydantic_ai._unsaved import awaiting_save, withdraw_finished
 from tallystick.runs.current import CURRENT
 from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import execution_of
@@ -79,7 +78,7 @@ async def open_turn(
         place = TurnPlace(caller, execution, conversation_id)
     with (
         place.entered(partial(digests, caller)) if caller and place else nullcontext(),
-        setting(IN_TURNS, (*IN_TURNS.get(), (place.scope, conversation_id))) if place else nullcontext(),
+        awaiting_save(place.scope, conversation_id) if place else nullcontext(),
         capture_run_conversation() as captured,
     ):
         around = OPEN_TURN.get()
@@ -97,6 +96,7 @@ async def open_turn(
                 turn = replace(captured.conversation, deferred_tool_requests=None)
                 messages = _with_all_results(messages, opened.outcomes)
                 await save_rest(caller, store, turn, messages, scope)
+                withdraw_finished(conversation_id, messages)
                 if opened.loop:
                     opened.loop.note_saved_cut(getattr(part, "content", "") for each in messages for part in each.parts)
             raise
