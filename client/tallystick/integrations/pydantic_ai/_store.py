@@ -10,6 +10,7 @@ same id repeats its seqs.
 from __future__ import annotations
 
 import dataclasses
+import json
 import secrets
 import uuid
 from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -31,6 +32,7 @@ from pydantic_ai.result import StreamedRunResult
 
 from tallystick import ops
 from tallystick._client import Client
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.log import Operation
 from tallystick._model.names import NAME_CHARS, quote
@@ -57,6 +59,10 @@ _RECORDS: Final = pydantic.TypeAdapter(
 _RANDOM_CHARS: Final = 24
 _NO_SCOPE: Final = "0@none"  # `quote` makes this of no text
 _READ, _SAVE = "conversation/read", "conversation/save"
+_OTHER_ANSWER: Final = (
+    "an agent has given another answer than the one that its conversation keeps for this turn, perhaps because it has "
+    "a new name or key. Check which of them the user has got, and correct the conversation if necessary"
+)
 _TO_RECORD: Final[ContextVar[dict[str, Scope]]] = ContextVar("tallystick_conversation_calls")
 """The calls that the current `load` or `save` has yet to record in a run."""
 
@@ -122,7 +128,7 @@ class TallystickConversationStore(Connected, ConversationStore):
                 with _recording():
                     return await super().save(conversation, **options)
             except ConversationConflict:
-                if isinstance(conversation, Conversation) or (caller, turn.conversation_id) not in IN_TURNS.get({}):
+                if isinstance(conversation, Conversation) or (caller, turn.conversation_id) not in IN_TURNS.get():
                     raise
             return await save_late(self, turn, options.get("scope"))
 
@@ -208,7 +214,7 @@ class TallystickConversationStore(Connected, ConversationStore):
             rows = [to_row(entry) for entry in new_entries]
             await self._change(record.conversation_id, partial(self._write_record, record, rows, expected_revision))
             return
-        name = self._name(record.conversation_id)
+        name, answer = self._name(record.conversation_id), _answer_digest(new_entries)
 
         async def is_written(client: Client) -> bool:
             if new_entries:
@@ -220,10 +226,13 @@ class TallystickConversationStore(Connected, ConversationStore):
             _derive_ids(key, record, new_entries)
             if not await self._connection.call(is_written):
                 await self.write_record(record, new_entries=new_entries, expected_revision=expected_revision)
-            return key
+            return {"key": key, "answer": answer}
 
-        identity = self._identity(scope, record.conversation_id)
-        _derive_ids(str(await scope.run.record(scope, _SAVE, identity, write)), record, new_entries)
+        stored = await scope.run.record(scope, _SAVE, self._identity(scope, record.conversation_id), write)
+        receipt = stored if isinstance(stored, dict) else {"key": stored}  # Earlier versions stored only the key.
+        _derive_ids(str(receipt["key"]), record, new_entries)
+        if answer and receipt.get("answer") not in (None, answer):
+            scope.run.replay.notes.warn(_OTHER_ANSWER)
 
     async def write_details(
         self,
@@ -390,6 +399,15 @@ def _derive_ids(key: str, record: ConversationRecord, entries: Sequence[Conversa
             id=str(uuid.uuid5(revision, str(number))), parent_id=record.head_id if number else entry.parent_id
         )
         vars(record)["head_id"] = entry.id
+
+
+def _answer_digest(entries: Sequence[ConversationEntry]) -> str | None:
+    """Return a digest of what the model says in its last reply. Messages that the code has made don't count."""
+    replies = [each.message for each in entries if each.message.kind == "response" and each.message.model_name]
+    if not replies:
+        return None
+    calls = [[each.tool_name, each.args_as_dict()] for each in replies[-1].tool_calls]  # An output tool has no text.
+    return digest_of(json.dumps([replies[-1].text, calls], sort_keys=True, default=str))
 
 
 def _dump(record: ConversationRecord) -> str:
