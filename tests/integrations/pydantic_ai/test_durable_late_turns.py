@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 import pytest
-from pydantic_ai import Conversation
+from pydantic_ai import Conversation, DeferredToolRequests, ModelResponse, ToolCallPart
 from pydantic_ai.conversation_store import ConversationConflict
 
 from tallystick.integrations.pydantic_ai import TallystickConversationStore
@@ -74,3 +74,34 @@ def test_a_conversation_that_is_deleted_during_a_turn_stays_deleted():
         assert ["asked for pay. Later turns" in each for each in (await run.info()).warnings] == [True]
 
     simulate(scenario)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("obstacle", ["open calls", "answered calls", "rewritten history"])
+def test_an_overtaken_turn_that_cannot_be_appended_conflicts(obstacle):
+    async def defer(store):
+        paused, call = await store.load("ann"), ToolCallPart("pay", {"amount": 1}, "call")
+        paused.messages.append(ModelResponse([call]))
+        paused.deferred_tool_requests = DeferredToolRequests(calls=[call])
+        await store.save(paused)
+
+    async def body(agent):
+        await say(store := TallystickConversationStore(agent.client), "hi")
+        if obstacle == "answered calls":
+            await defer(store)
+        async with store.turn("ann") as loaded:
+            requests = loaded.deferred_tool_requests
+            results = requests and requests.build_results(calls={"call": "paid"})
+            if obstacle == "rewritten history":
+                loaded.messages, loaded.new_message_index = [], None
+            result = await bot().run("late", conversation=loaded, deferred_tool_results=results)
+            if obstacle == "open calls":
+                await defer(store)
+            else:
+                other = await store.load("ann")
+                await store.save(await bot().run("hello", conversation=other, deferred_tool_results=results))
+            with pytest.raises(ConversationConflict):
+                await store.save(result)
+        return [each.text for each in await conversation(agent.client, "ann") if each.role == "user"]
+
+    assert execute(body) == (["hi"] if obstacle == "open calls" else ["hi", "hello"])
