@@ -18,7 +18,8 @@ from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 Shape: TypeAlias = dict[str, dict[str, Any]]
 """For `START` and each node, its `next` nodes, the `joins` that it waits for, its `tools` and its `inner` subgraph."""
 
-DEPLOY_EARLIER: Final = "Deploy the earlier graph and retry the run, or send the message again in a new run"
+SEND_AGAIN: Final = "send the message again in a new run (use agent.start, or agent.run with resume=False)"
+DEPLOY_EARLIER: Final = f"Deploy the earlier graph and retry the run, or {SEND_AGAIN}"
 _DUE: Final = "branch:to:"
 _AFTER_TOOLS: Final = ((f"{_DUE}model", ".before_model"), (".after_agent",))
 """The two chains of nodes to which the tools of a LangChain agent lead, as the endings of their channels."""

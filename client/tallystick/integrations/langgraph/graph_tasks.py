@@ -44,6 +44,7 @@ from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
+    SEND_AGAIN,
     due_nodes,
     mixes_edges,
     rival_edges,
@@ -73,7 +74,7 @@ _REPEATED: Final = (
 )
 _NO_RETRY: Final = (
     "Its parallel tasks have taken the edges of two graphs, so a retry could run the nodes after them twice. Check "
-    "which effects have happened, and send the message again in a new run"
+    f"which effects have happened, and {SEND_AGAIN}"
 )
 _NS: Final = "langgraph_checkpoint_ns"
 _LOOK_AGAIN_S: Final = 0.5
@@ -498,7 +499,7 @@ class GraphTasks(BaseCallbackHandler):
             if (note := self._note("result", part.scope.inside)) and content_digest(output) not in note.value["seen"]:
                 refusal = self._parts.get(part.ns, part).refusal = Invalid(
                     f"{part.label} in {part.parent.label} has another result than before the interrupt, so the answer "
-                    "may not fit it. Make that call in a step or in an earlier node, and send the message again"
+                    f"may not fit it. Make that call in a step or in an earlier node, and {SEND_AGAIN}"
                 )
                 raise refusal
 

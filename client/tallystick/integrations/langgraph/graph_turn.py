@@ -62,6 +62,7 @@ from tallystick.integrations.langgraph.graph_checks import (
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
+    SEND_AGAIN,
     Shape,
     added_before,
     change_at,
@@ -683,8 +684,7 @@ class _Turn:
                 await self._flush()
             raise Invalid(
                 f"an approval is now needed for {tools}, but this turn is past the node that asks for it. A retry "
-                "continues without that approval. To be asked, check which effects have happened, and send the "
-                "message again in a new run"
+                f"continues without that approval. To be asked, check which effects have happened, and {SEND_AGAIN}"
             )
         for node in sorted(skipped.nodes):
             warning = f"{node} was added after the model had asked for tools, so those calls skip it"
@@ -724,7 +724,7 @@ class _Turn:
         if metadata.get(_TURN) != self._name and not (may_be_edited and metadata.get("source") == "update"):
             raise Conflict(
                 f"this turn can't continue, since thread {self._thread_id!r} has had another turn or was deleted. "
-                "Check which of its effects have happened, and send its message again in a new run"
+                f"Check which of its effects have happened, and {SEND_AGAIN}"
             )
 
     async def _note_finished(self, task: str, call_id: str) -> None:
