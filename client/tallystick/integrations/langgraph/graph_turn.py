@@ -20,6 +20,7 @@ from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import Checkpoint
+from langgraph.checkpoint.serde.types import INTERRUPT
 from langgraph.errors import GraphRecursionError
 from langgraph.pregel import Pregel
 from langgraph.types import CachePolicy, Command, Interrupt, StateSnapshot
@@ -53,6 +54,7 @@ from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_approvals import SkippedGuards, check_approvals
 from tallystick.integrations.langgraph.graph_checks import (
+    AFTER_MODEL,
     checks_text,
     edits,
     is_in_guardrail,
@@ -746,12 +748,16 @@ class _Turn:
             raise
         except Exception:  # noqa: BLE001 - a reducer refuses the last turn's writes, which new input discards
             newest = await self._state(self._start)
-        if not (newest.tasks and isinstance(newest.values, dict) and isinstance(given, Mapping | BaseModel)):
+        if not (self._start and isinstance(newest.values, dict) and isinstance(given, Mapping | BaseModel)):
             return given
         found = await self._saver.aget_tuple(newest.config)
-        ended = [id_ for _, channel, id_ in (found and found.pending_writes) or () if channel == _FINISHED]
+        # A snapshot has no task for a node that a deploy has removed.
+        if not (due := {each.name for each in newest.tasks} | (due_nodes(found) - self._graph.nodes.keys())):
+            return given
+        writes = (found and found.pending_writes) or ()
+        ended = [id_ for _, channel, id_ in writes if channel == _FINISHED]
         # LangChain's middleware asks before any tool starts. Other nodes may interrupt after an effect.
-        is_unapproved = all(each.interrupts and each.name.endswith(".after_model") for each in newest.tasks)
+        is_unapproved = any(each[1] == INTERRUPT for each in writes) and all(name.endswith(AFTER_MODEL) for name in due)
         missing = partial(_missing_results, ended=ended, text=NOT_MADE if is_unapproved else NO_RESULT)
         unchecked = unchecked_reply(self._graph.nodes, newest)
         is_at_check = any(checks_text(each.name) for each in newest.tasks)
