@@ -108,6 +108,7 @@ class Part:
         failed_subgraphs: the `ns` of each graph that this task has invoked and that has ended with an error.
         used: what a model has reported so far, until its complete reply is counted.
         is_admitted: it has got its permit, or needs none.
+        has_raised: it has ended with an error, an interrupt or a cancel.
         results: what its calls of models and tools have returned.
         is_function, has_uneven_tasks: it is a `@task`; only some of its own `@task` calls have ended.
     """
@@ -129,6 +130,7 @@ class Part:
     has_tools: bool = False
     has_used_key: bool = False
     has_results: bool = False
+    has_raised: bool = False
     has_asking_tool: bool = False
     is_function: bool = False
     has_uneven_tasks: bool = False
@@ -153,6 +155,11 @@ class Part:
         """Return the `ns` of each subgraph around it."""
         own = [] if self.request or self.is_function or "|" not in self.ns else [self.ns.rpartition("|")[0]]
         return own + (self.parent.subgraphs() if self.parent else [])
+
+    def check_waiting(self) -> None:
+        """Stop a subgraph that has outlived this attempt, since the next attempt continues it."""
+        if self.has_raised:
+            raise RuntimeError(f"{self.label} no longer waits for this subgraph")
 
     def refuse_subgraph(
         self, change: str = "no longer has a node or join at which it has stopped", advice: str = DEPLOY_EARLIER
@@ -197,7 +204,9 @@ class GraphTasks(BaseCallbackHandler):
         self._on_tool = on_tool
         """Gets the label of each tool that starts, unless it belongs to a subgraph."""
         self._subgraphs: dict[object, str] = {}
-        """By LangChain's id for its run, the `ns` of each subgraph that has started a task."""
+        """By LangChain's id for its run, the `ns` of each subgraph that has read its checkpoint or started a task."""
+        self._chains: dict[UUID, asyncio.Task[Any] | None] = {}
+        """The asyncio task of each open chain or subgraph that has another one than its caller. A thread has None."""
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
         self.interrupted_steps: Final[set[str]] = set()
         self.finished_with_tools: Final[set[str]] = set()
@@ -282,10 +291,39 @@ class GraphTasks(BaseCallbackHandler):
                     break
                 await asyncio.wait(busy, timeout=_LOOK_AGAIN_S)
 
+    async def settle_subgraphs(self, run_id: UUID, error: BaseException) -> None:
+        """Let the subgraphs of a task or tool end before it does. `gather` leaves them running when one raises."""
+        if not ((part := self._open.get(run_id)) and part.runner and isinstance(error, Exception)):
+            return
+        waits, now_s = self._execution.suspension.waits, self._run.loop.time
+        until_s = now_s() + _SETTLE_S
+        while run_id in self._open and (runners := self._subgraph_runners(part)):
+            tasks = [*filter(None, runners)]
+            is_stuck = now_s() >= until_s or only_waits(part.scope, [each for each in waits if each.question])
+            if is_stuck and not (tasks and isinstance(error, GraphInterrupt)):  # As for the tasks beside an interrupt.
+                break
+            await (asyncio.wait(tasks, timeout=_LOOK_AGAIN_S) if tasks else asyncio.sleep(_LOOK_AGAIN_S))
+        if cancelled := self._cancel_subgraphs(part):
+            await asyncio.wait(cancelled, timeout=_SETTLE_S)
+
+    def _subgraph_runners(self, part: Part) -> list[asyncio.Task[Any] | None]:
+        return [
+            task
+            for run_id, task in self._chains.copy().items()
+            if run_id in self._subgraphs and part.scope in self._parts[run_id].scope.chain
+            if not (task and task.done())
+        ]
+
+    def _cancel_subgraphs(self, part: Part) -> list[asyncio.Task[Any]]:
+        return [each for each in self._subgraph_runners(part) if each and (each.cancelling() or each.cancel())]
+
     def check_input(self, ns: str, found: CheckpointTuple | None, run_id: UUID, given: object) -> None:
         """Refuse to continue a subgraph with the input of another. LangGraph knows them only by their order."""
         if (task := self._parts.get(ns) or self._parts.get(ns.rpartition("|")[0])) is None:
             return
+        if run_id in self._chains:
+            self._parts[run_id].check_waiting()
+            self._subgraphs[run_id] = ns
         self._check_order(task, start := Start(digest_of(["subgraph", task.ns]), ns, content_digest(given)))
         self._note_starts(start)
         if found and due_nodes(found):  # LangGraph changes the checkpoint in place.
@@ -383,6 +421,8 @@ class GraphTasks(BaseCallbackHandler):
         parent, outer = self._caller(event)
         if (metadata := event.get("metadata") or {}).get(_NS, parent.ns) == parent.ns:
             self._parts[run_id] = parent
+            if (runner := self._runner()) is not parent.runner:
+                self._chains[run_id] = runner
         elif parent.is_in_step or outer is not parent.scope:
             raise Invalid(
                 "under run_graph, a step can't invoke a graph or a @task. LangGraph counts them, and would mix up "
@@ -393,6 +433,7 @@ class GraphTasks(BaseCallbackHandler):
             if is_function := path[-1] is True:
                 self._check_function(run_id, self._parts[parent.ns], part.label, path[2])
             elif parent is not self._root:
+                parent.check_waiting()
                 self._subgraphs[event.get("parent_run_id")] = part.ns.rpartition("|")[0]
             self._begin(run_id, parent, part)
             self._check_budget(run_id, part)
@@ -658,7 +699,7 @@ class GraphTasks(BaseCallbackHandler):
         part.scope.on_call = partial(self._check_call, part)
         self._parts[run_id] = self._open[run_id] = part
         part.parent, part.is_silent = parent, parent.is_silent
-        part.runner = asyncio.current_task() if running_loop() is self._run.loop else None
+        part.runner = self._runner()
         if part.ns == parent.ns:
             parent.inner.append(run_id)
         self._on_loop(begin)
@@ -666,10 +707,12 @@ class GraphTasks(BaseCallbackHandler):
     def _end(self, run_id: UUID, error: BaseException | None, *, is_abandoned: bool = False) -> None:
         """End a part. It is abandoned if its caller has ended without a cancel."""
         is_cancel = isinstance(error, asyncio.CancelledError)
+        self._chains.pop(run_id, None)
         if (part := self._open.pop(run_id, None)) is None:
             if self.permits and not is_cancel and self.permits.is_held_by_thread(run_id):
                 self._on_loop(partial(self.permits.end, run_id))
             return
+        part.has_raised = error is not None
         for inner in part.inner:  # A cancelled call may not report its end.
             self._end(inner, asyncio.CancelledError(), is_abandoned=is_abandoned or not is_cancel)
         scope, suspension = part.scope, self._execution.suspension
@@ -689,6 +732,7 @@ class GraphTasks(BaseCallbackHandler):
             self._finish_counting(part, error)
             suspension.count_call(part.outer, -1)
             if is_cancel:
+                self._cancel_subgraphs(part)
                 self._execution.waits.cuts.end_waits(scope, is_cut=True)
                 if part.label.startswith("tool/") and not part.runner:
                     keep_worker(self._root.scope)
@@ -770,6 +814,9 @@ class GraphTasks(BaseCallbackHandler):
     def _add(self, topic: str, name: str, **value: object) -> Note:
         return self._note(topic, name) or self._run.replay.notes.add(BEGUN, digest_of([topic, name]), value)
 
+    def _runner(self) -> asyncio.Task[Any] | None:
+        return asyncio.current_task() if running_loop() is self._run.loop else None
+
     def _on_loop(self, function: Callable[[], object]) -> None:
         if running_loop() is self._run.loop:
             function()
@@ -786,7 +833,11 @@ class Settling(BaseCallbackHandler):
         self._tasks = tasks
 
     async def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        await self._tasks.settle_subgraphs(run_id, error)
         await self._tasks.settle(run_id, error)
+
+    async def on_tool_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        await self._tasks.settle_subgraphs(run_id, error)
 
 
 class HoldingStarts(BaseCallbackHandler):
