@@ -211,8 +211,9 @@ class RunHandle(Generic[ResultT]):
         Args:
             decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
                 made with its effect key. With "repeat", the call is made with a new key, or gets the run's cancel.
-            call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit.
-                Without it, "repeat" replaces no stored call, so the run is also held at its next effect of that kind.
+            call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit, or
+                if the run has lost a task. Without it, "repeat" replaces no stored call, so the run is also held at
+                its next effect of that kind.
 
         Raises:
             Conflict: `RUN_CONFLICT`, the run isn't held.
@@ -238,10 +239,10 @@ class RunHandle(Generic[ResultT]):
             if answer not in answers:
                 names = [each.removeprefix(f"{verb} ") for each in answers if each.startswith(f"{verb} ")]
                 if names:
-                    command = resolve_command(self._store.namespace, self._agent, self._id, verb, "--call", names[0])
+                    command = resolve_command(self._store.namespace, self._agent, self._id, verb, "--call", "NAME")
                     advice = (
                         f"name a stored call, as in `{command}`, or with call= in Python. `tallystick run show` has "
-                        f"their times and results. These calls fit: {', '.join(names)}"
+                        f"their times and results. These calls fit, and the oldest is first: {', '.join(names)}"
                     )
                 elif verb in answers:
                     advice = "name no call"

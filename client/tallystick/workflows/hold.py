@@ -188,7 +188,6 @@ class Hold:
     ) -> None:
         _, agent, branch = self._run.agent
         keepable = [each for each in passed if await self._can_keep(call, each)]
-        keepable.sort(key=lambda each: each.origin.has_other_tool_input(call.tool_input))  # The first is suggested.
         text = f"it is held, because {self._explained(call, passed, problem, keepable)}"
         if self._stored.outputs and not self._cancellation.is_wanted:
             text += ". If a replaced step has emitted text, the run's output keeps both that and the new text"
@@ -204,6 +203,7 @@ class Hold:
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
         if len(passed) > 1:
             text += f". {len(passed)} stored calls fit, so choose the right one with --call"
+        if self._needs_name(passed):
             answers = ["repeat", *(f"keep {each.short_name}" for each in keepable)]
             answers += [f"repeat {each.short_name}" for each in passed]
         text += await self._comparison(call, passed)
@@ -214,7 +214,7 @@ class Hold:
         """Return the reason for a hold, and what a person can do about it."""
         namespace, agent, _ = self._run.agent
         command, can_keep = resolve_command(namespace, agent, self._stored.id), bool(keepable)
-        keep = shlex.join(["keep", "--call", keepable[0].short_name]) if can_keep and len(passed) > 1 else "keep"
+        keep = f"keep --call {_suggested(call, keepable)}" if self._needs_name(passed) else "keep"
         if self._cancellation.is_wanted:
             or_keep = f", or use the stored call with `{command} {keep}`" if can_keep else ""
             reworded = ". Choose that if you have only reworded its open question" if call.label == ASK else ""
@@ -247,6 +247,10 @@ class Hold:
             "With `repeat` in place of `keep`, the call is made again"
         )
 
+    def _needs_name(self, passed: Sequence[StoredCall]) -> bool:
+        """The stored call may be that of a lost task, so a `keep` for many runs at once must not take it."""
+        return len(passed) > 1 or bool(self._run.replay.divergence.lost_tasks)
+
     async def _can_keep(self, call: Call, stored: StoredCall) -> bool:
         """An unfinished step passes on its effect key. A plain child has none, so it would repeat its effects."""
         if not stored.label.startswith(CHILD):
@@ -275,3 +279,9 @@ class Hold:
         preview = (await self._log.agent.steps.get(stored.name)).preview if found else ""
         given = f", called with {preview}" if preview else ""
         return f"{stored.short_name}{begun}{given}, {outcome}"
+
+
+def _suggested(call: Call, keepable: Sequence[StoredCall]) -> str:
+    """Return the only stored call or one with equal arguments, or else a placeholder. Their order proves nothing."""
+    equal = [each for each in keepable if call.tool_input and each.origin.tool_input == call.tool_input]
+    return shlex.quote((equal or keepable)[0].short_name) if equal or len(keepable) == 1 else "NAME"

@@ -291,7 +291,7 @@ async def test_a_held_run_is_listed_and_the_command_in_its_text_resolves_it(clus
 
 @pytest.mark.slow
 @simulated()
-async def test_a_hold_and_its_refusal_give_a_command_that_names_one_of_several_calls(cluster, client, says):
+async def test_a_hold_and_its_refusal_let_a_person_name_one_of_several_calls(cluster, client, says):
     async def body(_agent):
         return [await deploys.pay(order, f"{deploys.code.prompt} {order}") for order in (1, 2)]
 
@@ -300,8 +300,10 @@ async def test_a_hold_and_its_refusal_give_a_command_that_names_one_of_several_c
     async with client.worker(deploys.deployed, strict=True):
         command = (await deploys.is_held(run)).detail.split("`")[1]
         _, *words = command.split()
-        assert f"`{command}`" in (await says(cluster, *words[:-2])).err
-        assert not (await says(cluster, *words)).code
+        assert f"`{command}`" in (refusal := (await says(cluster, *words[:-2])).err)
+        assert (await says(cluster, *words)).code
+        oldest = refusal.partition("oldest is first: ")[2].partition(",")[0]
+        assert not (await says(cluster, *words[:-1], oldest)).code
         await deploys.is_held(run)
         await run.resolve("keep")
         assert await run.result() == ["old 1", "old 2"]

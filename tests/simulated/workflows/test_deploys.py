@@ -185,6 +185,7 @@ async def test_a_person_names_one_of_several_stored_calls(cluster, client):
     async with client.worker(deployed, strict=True):
         oldest = (await is_held(run)).detail.partition("The log has ")[2].split(", ")[0]
         assert 'result="old 2"' in (await run.info()).detail
+        assert "keep --call NAME`" in (await run.info()).detail
         with pytest.raises(Invalid, match=oldest):
             await run.resolve("keep")
         await run.resolve("keep", call=oldest)

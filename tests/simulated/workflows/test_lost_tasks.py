@@ -100,5 +100,7 @@ async def test_calls_that_their_task_identifies_continue(cluster, client, kind):
 async def test_the_hold_before_the_next_tasks_effect_advises_to_make_it(cluster, client):
     async with retried(client, "effect") as run:
         assert f"{run.id} repeat`" in (await is_held(run)).detail
+        with pytest.raises(tallystick.Invalid, match="name a stored call"):
+            await run.resolve("keep")
         await run.resolve("repeat")
         assert await run.result(timeout_s=300) == "b"
