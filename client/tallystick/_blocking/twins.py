@@ -1732,8 +1732,8 @@ class SyncAgent:
         or inside a `lease` block, the run uses the lease that is already held.
 
         If the function is a `tallystick.workflow`, its run is stored as by `start`, and this process executes the run
-        until it ends. The call continues an unended run that has the same arguments, or retries the agent's newest run
-        if that has failed without `GiveUp`.
+        until it ends. The call continues an unended run that has the same arguments, or retries the newest run with
+        these arguments if that has failed without `GiveUp`, even after other runs. So give each chat turn an id.
 
         Args:
             args, kwargs: The arguments for the function. They must be JSON, or values that Pydantic converts to JSON.
@@ -3939,8 +3939,9 @@ class SyncRunHandle(Generic[ResultT]):
         Args:
             decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
                 made with its effect key. With "repeat", the call is made with a new key, or gets the run's cancel.
-            call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit.
-                Without it, "repeat" replaces no stored call, so the run is also held at its next effect of that kind.
+            call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit, or
+                if the run has lost a task. Without it, "repeat" replaces no stored call, so the run is also held at
+                its next effect of that kind.
 
         Raises:
             Conflict: `RUN_CONFLICT`, the run isn't held.

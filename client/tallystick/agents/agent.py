@@ -994,8 +994,8 @@ class Agent:
         or inside a `lease` block, the run uses the lease that is already held.
 
         If the function is a `tallystick.workflow`, its run is stored as by `start`, and this process executes the run
-        until it ends. The call continues an unended run that has the same arguments, or retries the agent's newest run
-        if that has failed without `GiveUp`.
+        until it ends. The call continues an unended run that has the same arguments, or retries the newest run with
+        these arguments if that has failed without `GiveUp`, even after other runs. So give each chat turn an id.
 
         Args:
             args, kwargs: The arguments for the function. They must be JSON, or values that Pydantic converts to JSON.

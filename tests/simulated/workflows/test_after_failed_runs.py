@@ -1,4 +1,4 @@
-"""A retry that saves a state which it has read before later runs changed it."""
+"""What a failed run and the later runs of its agent do to each other."""
 
 import pytest
 
@@ -33,3 +33,25 @@ async def test_a_retry_says_where_the_overwritten_state_is(cluster, client, is_o
         await run.result(timeout_s=60)
     seqs = [int(each.partition("seq=")[2].partition(")")[0]) for each in (await run.info()).warnings]
     assert [(await agent.read(seq=seq)).state for seq in seqs] == [{"later": 2}] * warnings
+
+
+@tallystick.step(name="pay", once_per="order", attempts=1)
+async def pay(order, amount, *, effect_key):
+    happened.append(amount)
+    if len(happened) == 1:
+        raise ConnectionError
+
+
+@tallystick.workflow
+async def pays(agent, amount):
+    await pay(7, amount)
+
+
+@pytest.mark.parametrize("amount", [40, 400])
+@simulated()
+async def test_a_run_says_that_it_has_used_the_arguments_of_a_failed_one(cluster, client, amount):
+    async with client.worker(pays):
+        await has_status(await client.agent("a").start(pays, 400), "failed")
+        await has_status(run := await client.agent("a").start(pays, amount), "done")
+    assert happened == [400, 400]
+    assert ("arguments of an unfinished call" in str((await run.info()).warnings)) == (amount != 400)
