@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, cast
 
 from tallystick._model.conversion import encode_object, to_json
-from tallystick._model.json import JSON, decode, encode, key_text
-from tallystick._model.log import Consistency, Snapshot
+from tallystick._model.json import JSON, decode, encode, key_text, pointer
+from tallystick._model.log import Consistency, Operation, OperationKind, Snapshot
 from tallystick._util.signatures import annotation
 from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid, Reason, Refused
+from tallystick.history.diff import diff
 from tallystick.runs.agent_step import Effect
 from tallystick.runs.former_calls import Values
 from tallystick.runs.json_conversion import from_json
@@ -20,11 +21,14 @@ from tallystick.runs.log import AgentLog
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.schemas.pydantic_models import as_state
 from tallystick.workflows.execution import Execution, execution_of
+from tallystick.workflows.overwrites import Overwrites
 from tallystick.workflows.saves import SAVE
 from tallystick.workflows.store import WorkflowStore
 
 _WRITES: Final = ("append", "append_many", "record", "update", "checkpoint")
 """These are recorded. Each takes an idempotency key."""
+
+_REPLACING: Final = (OperationKind.SET, OperationKind.REPLACE)
 
 _ONLY_IN_STEPS: Final = (
     "branches", "checkpoints", "compact", "copy_to", "delete", "delete_branch", "delete_checkpoint",
@@ -79,20 +83,22 @@ class WorkflowAgent(Agent):
         self._seen_state = self._calls.redacted(self.name, encode_object(plain), is_model=plain is not state)
         return saved
 
-    async def _warn_if_overwriting(self, execution: Execution, state: Any) -> None:
-        """A retry gets the states that it read before it failed, although later runs may have changed them."""
-        if execution.saves.has_overwritten or not (execution.retries and execution.saves.replayed_reads):
-            return
-        execution.saves.has_overwritten = True
-        seen, notes = self._seen_state, execution.run.replay.notes
-        newest = await Agent.read(self)
-        self._seen_state = seen
-        if newest.state not in (decode(seen), as_state(state)):
-            notes.warn(
-                f"a retried run of agent {self.name} has overwritten changes that it hadn't read. To see them, use "
-                f"`agent.read(seq={newest.seq})`. Write with `agent.append`, or read the state right before you save it"
-            )
-            await notes.write()
+    def _replaced_by(self, write: object, args: Sequence[Any], options: Mapping[str, Any]) -> dict[str, object]:
+        """Return the values that a write sets, by their paths."""
+        if write is Agent.save and options.get("merge"):
+            return {each.path: each.after for each in diff(decode(self._seen_state), to_json(as_state(args[0])))}
+        if write is Agent.save:
+            return {"": to_json(as_state(args[0]))}
+        if write is Agent.update and args and isinstance(args[0], Mapping):
+            return {pointer(key): to_json(value) for key, value in args[0].items()}
+        return {each.path: each.value for each in args if isinstance(each, Operation) and each.kind in _REPLACING}
+
+    async def _check_overwrite(self, overwrites: Overwrites, replaced: Mapping[str, object]) -> None:
+        seen = self._seen_state
+        try:
+            await overwrites.check(replaced, seen, super().read)
+        finally:
+            self._seen_state = seen  # The code hasn't got what the check has read.
 
     async def step(self, name: str, effect: Effect, *args: Any, **options: Any) -> JSON:
         if (found := _outside_steps(self)) is None or found[1].inside:
@@ -137,11 +143,14 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
         if label == SAVE and found[1].inside:  # `Saves` must not count it, since a replay skips a finished tool.
             label = "tool.save"
         matched = found[0].saves.next_digest() if label == SAVE else ""
+        overwrites, is_stale = found[0].overwrites, found[0].retries and found[0].saves.replayed_reads
+        replaced = agent._replaced_by(write, args, options) if is_stale else {}  # noqa: SLF001 - it wraps its methods
 
         async def once(key: str) -> JSON:
+            if replaced:
+                await agent._check_overwrite(overwrites, replaced)  # noqa: SLF001
+                replaced.clear()
             keyed = {**options, "idempotency_key": key_text(options.get("idempotency_key")) or key}
-            if write is Agent.save and not options.get("merge"):
-                await agent._warn_if_overwriting(found[0], args[0])  # noqa: SLF001 - this wraps its own methods
             try:
                 return to_json(await write(agent, *args, **keyed))
             except Refused as error:
@@ -151,12 +160,11 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
 
         given = [args, {name: value for name, value in options.items() if name != "timeout_s"}]
         values = Values(given, identity := to_json(given), is_sent=False)
-        return from_json(
-            _result_type(write),
-            await found[0].run.record(
-                found[1], label, identity, once, target=agent.name, digest=matched, values=values
-            ),
+        result = await found[0].run.record(
+            found[1], label, identity, once, target=agent.name, digest=matched, values=values
         )
+        overwrites.replayed.update(replaced)
+        return from_json(_result_type(write), result)
 
     return recorded
 

@@ -54,6 +54,7 @@ from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.hold import Hold
 from tallystick.workflows.new_errors import own_frames
 from tallystick.workflows.output import Output, OutputWriter
+from tallystick.workflows.overwrites import Overwrites
 from tallystick.workflows.saves import Saves
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import Duration
@@ -189,6 +190,7 @@ class Execution:
             self.suspension.press()
         self._last_kept = ""
         self.saves: Final = Saves(self._replay)
+        self.overwrites: Final = Overwrites(stored.agent, self._replay.notes)
 
     # For the worker
 

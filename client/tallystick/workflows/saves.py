@@ -21,13 +21,11 @@ class Saves:
 
     Attributes:
         replayed_reads: the seqs of the reads that an earlier execution has made too.
-        has_overwritten: a retry has made its first new save, after which no other run's changes are left to lose.
     """
 
     def __init__(self, replay: Replay) -> None:
         self.replayed_reads: Final[set[int]] = set()
         self._notes, self._stored = replay.notes, replay.stored
-        self.has_overwritten = False
         self._count = 0
 
     def was_upcast(self, read: Snapshot, given: Snapshot) -> None:

@@ -300,7 +300,8 @@ async def test_a_hold_and_its_refusal_let_a_person_name_one_of_several_calls(clu
     async with client.worker(deploys.deployed, strict=True):
         command = (await deploys.is_held(run)).detail.split("`")[1]
         _, *words = command.split()
-        assert f"`{command}`" in (refusal := (await says(cluster, *words[:-2])).err)
+        refusal = (await says(cluster, *words[:-2])).err
+        assert f"`{command}`" in refusal
         assert (await says(cluster, *words)).code
         oldest = refusal.partition("oldest is first: ")[2].partition(",")[0]
         assert not (await says(cluster, *words[:-1], oldest)).code

@@ -3,6 +3,7 @@
 import pytest
 
 import tallystick
+from tallystick import ops
 from tests.simulated.workflows.harness import happened, has_status, simulated
 
 pytestmark = pytest.mark.slow
@@ -33,6 +34,38 @@ async def test_a_retry_says_where_the_overwritten_state_is(cluster, client, is_o
         await run.result(timeout_s=60)
     seqs = [int(each.partition("seq=")[2].partition(")")[0]) for each in (await run.info()).warnings]
     assert [(await agent.read(seq=seq)).state for seq in seqs] == [{"later": 2}] * warnings
+
+
+WRITES = {
+    "update": lambda agent, total: agent.update({"total": total}),
+    "set": lambda agent, total: agent.append(ops.set("/total", total)),
+    "merge": lambda agent, total: agent.save({"total": total}, merge=True),
+    "increment": lambda agent, _: agent.append(ops.increment("/total")),
+}
+
+
+@tallystick.workflow
+async def adds(agent, write, amount):
+    total = (await agent.get_state()).get("total", 0)
+    await WRITES[write](agent, total)
+    if not happened:
+        happened.append("failed")
+        raise ValueError
+    for each in (1, amount):
+        await WRITES[write](agent, total + each)
+
+
+@pytest.mark.parametrize("is_overtaken", [True, False])
+@pytest.mark.parametrize("write", WRITES)
+@simulated()
+async def test_only_a_write_over_another_runs_value_is_warned_about(cluster, client, write, is_overtaken):
+    async with client.worker(adds):
+        await has_status(run := await client.agent("a").start(adds, write, 10), "failed")
+        if is_overtaken:
+            await has_status(await client.agent("a").start(adds, write, 20), "done")
+        await run.retry()
+        await run.result(timeout_s=60)
+    assert len((await run.info()).warnings) == (is_overtaken and write != "increment")
 
 
 @tallystick.step(name="pay", once_per="order", attempts=1)

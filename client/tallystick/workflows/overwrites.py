@@ -1,0 +1,44 @@
+"""Warn when a retry overwrites what later runs have written. It still gets the states that it read before it failed."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+
+from tallystick._model.json import JSON, decode, split_pointer
+from tallystick._model.log import Snapshot
+from tallystick._rpc.selection import MISSING, value_at
+from tallystick.runs.notes import Notes
+
+
+class Overwrites:
+    """Checks the writes of one execution of a retried run, until its code has read or saved a newer state.
+
+    Attributes:
+        replayed: by their paths, the values that earlier executions have set.
+    """
+
+    def __init__(self, agent: str, notes: Notes) -> None:
+        self.replayed: dict[str, object] = {}
+        self._agent, self._notes = agent, notes
+        self._seen_json, self._has_warned = b"", False
+        self._seen: JSON = None
+        self._newest: Snapshot | None = None
+
+    async def check(self, values: Mapping[str, object], seen: bytes, read: Callable[[], Awaitable[Snapshot]]) -> None:
+        """Warn if a new write replaces a value that the run has neither read nor set. The state is read only once."""
+        if self._newest is None:
+            self._seen_json, self._seen, self._newest = seen, decode(seen), await read()
+        if self._has_warned or seen != self._seen_json:
+            return
+        for path, value in values.items():
+            tokens = split_pointer(path)
+            known = MISSING, value, self.replayed.get(path, MISSING), value_at(self._seen, tokens)
+            if value_at(self._newest.state, tokens) not in known:
+                self._has_warned = True
+                self._notes.warn(
+                    f"a retried run of agent {self._agent} has overwritten changes that it hadn't read. To see them, "
+                    f"use `agent.read(seq={self._newest.seq})`. Write with `ops.append` or `ops.increment`, or read "
+                    "the state right before you write"
+                )
+                await self._notes.write()
+                return
