@@ -34,6 +34,10 @@ def deploy(say):
     PROGRAM["body"] = body
 
 
+def suggested_call(held):
+    return held.detail.split("`")[1].partition("--call ")[2] or None
+
+
 class DeployedQuestions:
     """Further tests for `LoopChecks`, whose `say` also takes the agent's name."""
 
@@ -57,10 +61,10 @@ class DeployedQuestions:
                 deploy(partial(self.say, "return", **{change: "new"}))
                 await client.agent("ann").send("go on")
                 for _ in range(calls):
-                    detail = (await is_held(run)).detail
-                    assert "tool/refund" in detail
+                    held = await is_held(run)
+                    assert "tool/refund" in held.detail
                     assert not await approvals(client)
-                    await run.resolve(decision, call=detail.split("`")[1].partition("--call ")[2] or None)
+                    await run.resolve(decision, call=suggested_call(held), hold=held.hold)
                 assert await answer_all(cluster, client, value=approves) == (decision == "repeat")
                 await run.result(timeout_s=60)
             assert list(world.bank.values()) == [-5] * (calls + approves)
@@ -86,7 +90,7 @@ class DeployedQuestions:
                     held = await is_held(run)
                     assert ("chosen other arguments" in held.detail) == is_other
                     assert "chosen other arguments" not in str(held.warnings)
-                    await run.resolve("keep", call=held.detail.split("`")[1].partition("--call ")[2] or None)
+                    await run.resolve("keep", call=suggested_call(held), hold=held.hold)
                 await run.result(timeout_s=60)
             assert "chosen other arguments" in str((await run.info()).warnings)
             assert len(world.bank) == 2

@@ -3926,7 +3926,7 @@ class SyncRunHandle(Generic[ResultT]):
         """
         self._portal.run(self._inner.retry())
 
-    def resolve(self, decision: Literal["keep", "repeat"], *, call: str | None = None) -> None:
+    def resolve(self, decision: Literal["keep", "repeat"], *, call: str | None = None, hold: str | None = None) -> None:
         """Let a held run continue. Its `RunInfo.detail` says which effect it would repeat with other arguments.
 
         Neither decision withdraws text. If the new code has replaced a step that emits text, or renamed an agent, the
@@ -3934,7 +3934,7 @@ class SyncRunHandle(Generic[ResultT]):
 
         Example:
             for held in client.runs(status="held"):
-                client.agent(held.agent).get_run(held.id).resolve("keep")
+                client.agent(held.agent).get_run(held.id).resolve("keep", hold=held.hold)
 
         Args:
             decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
@@ -3942,13 +3942,15 @@ class SyncRunHandle(Generic[ResultT]):
             call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit, or
                 if the run has lost a task. Without it, "repeat" replaces no stored call, so the run is also held at
                 its next effect of that kind.
+            hold: The `RunInfo.hold` that you have decided about. It is required once the run has had a decision, so
+                that a decision which arrives twice can't also apply to the run's next hold.
 
         Raises:
-            Conflict: `RUN_CONFLICT`, the run isn't held.
+            Conflict: `RUN_CONFLICT`, the run isn't held, or `hold` doesn't name its present hold.
             Invalid: The decision is unknown, or `call` doesn't name one of the stored calls that fit. A call doesn't
                 fit "keep" if its agent or graph was run with both another key and another input.
         """
-        self._portal.run(self._inner.resolve(decision, call=call))
+        self._portal.run(self._inner.resolve(decision, call=call, hold=hold))
 
     def output(self, *, after: int | str | None = None) -> SyncIterator[OutputEvent]:
         """Yield what the run emits, each event once and in order, until an event of the kind "end".

@@ -29,7 +29,7 @@ from tallystick.workflows.arguments import Arguments, without_details
 from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Execution, check_no_budget, current_execution
-from tallystick.workflows.hold import resolve_command
+from tallystick.workflows.hold import NEEDS_ID, resolve_command
 from tallystick.workflows.kept_children import agent_of_kept
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
@@ -198,7 +198,9 @@ class RunHandle(Generic[ResultT]):
         retries = cast("int", await recorded("run.retries", [self._agent, self._id], read))
         await recorded("run.retry", [self._agent, self._id], write)
 
-    async def resolve(self, decision: Literal["keep", "repeat"], *, call: str | None = None) -> None:
+    async def resolve(
+        self, decision: Literal["keep", "repeat"], *, call: str | None = None, hold: str | None = None
+    ) -> None:
         """Let a held run continue. Its `RunInfo.detail` says which effect it would repeat with other arguments.
 
         Neither decision withdraws text. If the new code has replaced a step that emits text, or renamed an agent, the
@@ -206,7 +208,7 @@ class RunHandle(Generic[ResultT]):
 
         Example:
             async for held in client.runs(status="held"):
-                await client.agent(held.agent).get_run(held.id).resolve("keep")
+                await client.agent(held.agent).get_run(held.id).resolve("keep", hold=held.hold)
 
         Args:
             decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
@@ -214,13 +216,15 @@ class RunHandle(Generic[ResultT]):
             call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit, or
                 if the run has lost a task. Without it, "repeat" replaces no stored call, so the run is also held at
                 its next effect of that kind.
+            hold: The `RunInfo.hold` that you have decided about. It is required once the run has had a decision, so
+                that a decision which arrives twice can't also apply to the run's next hold.
 
         Raises:
-            Conflict: `RUN_CONFLICT`, the run isn't held.
+            Conflict: `RUN_CONFLICT`, the run isn't held, or `hold` doesn't name its present hold.
             Invalid: The decision is unknown, or `call` doesn't name one of the stored calls that fit. A call doesn't
                 fit "keep" if its agent or graph was run with both another key and another input.
         """
-        check_text(call=call)
+        check_text(call=call, hold=hold)
         if (verb := str(decision).strip().lower()) not in ("keep", "repeat"):
             raise Invalid(f"the decision is 'keep' or 'repeat', not {verb[:50]!r}", metadata={"field": "decision"})
 
@@ -234,12 +238,16 @@ class RunHandle(Generic[ResultT]):
                         "until `tallystick run show` says that it is held, and then decide. That needs a running worker"
                     )
                 raise Conflict(text, reason=Reason.RUN_CONFLICT, metadata={"run": self._id})
-            answers = cast("dict[str, list[str]]", (await questions.get(self._agent, held)).response_schema)["enum"]
+            schema = cast("dict[str, Any]", (await questions.get(self._agent, held)).response_schema)
+            answers, needs_id = schema["enum"], schema.get(NEEDS_ID) or hold is not None
+            if needs_id and (hold or "").strip().lower() != held:
+                raise self._other_hold(held, is_named=hold is not None)
             answer = f"{verb} {call.strip().removeprefix(f'{steps_name(run.token)}:')}" if call else verb
             if answer not in answers:
                 names = [each.removeprefix(f"{verb} ") for each in answers if each.startswith(f"{verb} ")]
                 if names:
-                    command = resolve_command(self._store.namespace, self._agent, self._id, verb, "--call", "NAME")
+                    run_name = self._store.namespace, self._agent, self._id
+                    command = resolve_command(*run_name, held if needs_id else "", verb, "--call", "NAME")
                     advice = (
                         f"name a stored call, as in `{command}`, or with call= in Python. `tallystick run show` has "
                         f"their times and results. These calls fit, and the oldest is first: {', '.join(names)}"
@@ -251,7 +259,17 @@ class RunHandle(Generic[ResultT]):
                 raise Invalid(f"to resolve run {self._id!r}, {advice}", metadata={"field": "call"})
             await questions.answer(held, answer, self._agent, None)
 
-        await recorded("run.resolve", [self._agent, self._id, verb, call], write)
+        await recorded("run.resolve", [self._agent, self._id, verb, call, *filter(None, [hold])], write)
+
+    def _other_hold(self, held: str, *, is_named: bool) -> Conflict:
+        problem = "isn't at the hold that you have named" if is_named else "has had a decision, and is held again"
+        return Conflict(
+            f"run {self._id!r} {problem}, so nothing was decided",
+            reason=Reason.RUN_CONFLICT,
+            metadata={"run": self._id},
+            advice=f"Read why it is held now with `tallystick run show`. Then decide with `--hold {held}`, or pass "
+            "its `RunInfo.hold` as hold= in Python.",
+        )
 
     async def output(self, *, after: int | str | None = None) -> AsyncGenerator[OutputEvent, None]:
         """Yield what the run emits, each event once and in order, until an event of the kind "end".

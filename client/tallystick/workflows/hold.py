@@ -38,15 +38,19 @@ HOLD_S: Final = 300.0
 BEFORE_RESULTS: Final = ". The log has "
 """From here on, the text of a hold shows stored results and arguments, which belong in no error."""
 
+NEEDS_ID: Final = "x-needs-id"
+"""The keyword in the schema of a later hold. A decision must name such a hold, or one sent twice would decide it."""
+
 _SHOWN: Final = 5
 _KEY: Final = digest_of(HELD)
+_HAD_DECISION: Final = digest_of("had a decision")
 
 logger = logging.getLogger(__name__)
 
 
-def resolve_command(namespace: str, agent: str, run_id: str, *decision: str) -> str:
-    """Return the command line that decides about a held run."""
-    options = [] if namespace == "default" else ["--namespace", namespace]
+def resolve_command(namespace: str, agent: str, run_id: str, hold: str, *decision: str) -> str:
+    """Return the command line that decides about a held run. `hold` may be empty for the run's first decision."""
+    options = [*(["--namespace", namespace] if namespace != "default" else []), *(["--hold", hold] if hold else [])]
     return shlex.join(["tallystick", "run", "resolve", *options, agent, run_id, *decision])
 
 
@@ -85,6 +89,8 @@ class Hold:
                     )
             except TimeoutError:
                 self._is_unanswered = True
+            if self._answer and self._notes.get(HELD, _HAD_DECISION) is None:
+                self._notes.add(HELD, _HAD_DECISION, {})
 
     @property
     def may_delay_cancel(self) -> bool:
@@ -186,9 +192,11 @@ class Hold:
     async def _ask(
         self, question_id: str, call: Call, passed: Sequence[StoredCall], problem: str, now_unix_ms: int
     ) -> None:
-        _, agent, branch = self._run.agent
+        namespace, agent, branch = self._run.agent
         keepable = [each for each in passed if await self._can_keep(call, each)]
-        text = f"it is held, because {self._explained(call, passed, problem, keepable)}"
+        needs_id = self._notes.get(HELD, _HAD_DECISION) is not None
+        command = resolve_command(namespace, agent, self._stored.id, question_id if needs_id else "")
+        text = f"it is held, because {self._explained(call, passed, problem, keepable, command)}"
         if self._stored.outputs and not self._cancellation.is_wanted:
             text += ". If a replaced step has emitted text, the run's output keeps both that and the new text"
         if call.caller.scope.inside:
@@ -207,13 +215,14 @@ class Hold:
             answers = ["repeat", *(f"keep {each.short_name}" for each in keepable)]
             answers += [f"repeat {each.short_name}" for each in passed]
         text += await self._comparison(call, passed)
-        schema: JSON = {"type": "string", "enum": answers}
+        schema: JSON = {"type": "string", "enum": answers, NEEDS_ID: needs_id}
         await self._people.store(Question(question_id, agent, branch, self._run.name, text, schema, now_unix_ms))
 
-    def _explained(self, call: Call, passed: Sequence[StoredCall], problem: str, keepable: Sequence[StoredCall]) -> str:
+    def _explained(
+        self, call: Call, passed: Sequence[StoredCall], problem: str, keepable: Sequence[StoredCall], command: str
+    ) -> str:
         """Return the reason for a hold, and what a person can do about it."""
-        namespace, agent, _ = self._run.agent
-        command, can_keep = resolve_command(namespace, agent, self._stored.id), bool(keepable)
+        can_keep = bool(keepable)
         keep = f"keep --call {_suggested(call, keepable)}" if self._needs_name(passed) else "keep"
         if self._cancellation.is_wanted:
             or_keep = f", or use the stored call with `{command} {keep}`" if can_keep else ""

@@ -115,7 +115,12 @@ class RunInfo:
     @property
     def is_held(self) -> bool:
         """Whether the run is strict, and waits for `RunHandle.resolve` because its replay would repeat an effect."""
-        return any(map(is_hold, self.questions))
+        return bool(self.hold)
+
+    @property
+    def hold(self) -> str:
+        """The id of the run's present hold, which `RunHandle.resolve` takes; "" if the run isn't held."""
+        return next(filter(is_hold, self.questions), "")
 
 
 @dataclass(frozen=True, slots=True)

@@ -305,8 +305,9 @@ async def test_a_hold_and_its_refusal_let_a_person_name_one_of_several_calls(clu
         assert (await says(cluster, *words)).code
         oldest = refusal.partition("oldest is first: ")[2].partition(",")[0]
         assert not (await says(cluster, *words[:-1], oldest)).code
-        await deploys.is_held(run)
-        await run.resolve("keep")
+        _, *next_words = (await deploys.is_held(run)).detail.split("`")[1].split()
+        assert "is held again" in (await says(cluster, *words[:-1], oldest)).err
+        assert not (await says(cluster, *next_words)).code
         assert await run.result() == ["old 1", "old 2"]
 
 

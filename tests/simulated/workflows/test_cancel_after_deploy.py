@@ -80,8 +80,9 @@ async def test_keep_lets_a_cancelled_run_reach_its_cleanup(cluster, client, body
     run = await cancelled_after_deploy(client, body)
     async with client.worker(deployed, strict=True):
         for _ in range(holds):
-            assert "cleanup" in (await is_held(run)).detail
-            await run.resolve("keep")
+            held = await is_held(run)
+            assert "cleanup" in held.detail
+            await run.resolve("keep", hold=held.hold)
         await has_cleaned_up(run)
 
 

@@ -189,8 +189,7 @@ async def test_a_person_names_one_of_several_stored_calls(cluster, client):
         with pytest.raises(Invalid, match=oldest):
             await run.resolve("keep")
         await run.resolve("keep", call=oldest)
-        await is_held(run)
-        await run.resolve("keep")
+        await run.resolve("keep", hold=(await is_held(run)).hold)
         assert await run.result(timeout_s=20) == ["old 1", "old 2"]
 
 
@@ -219,13 +218,32 @@ async def test_repeating_an_added_call_leaves_the_stored_one_protected(cluster, 
     run = await before_deploy(client, body)
     async with client.worker(deployed, strict=True):
         for _ in range(2):
-            await is_held(run)
-            await run.resolve("repeat")
-        stored = (await is_held(run)).detail.partition("`repeat --call ")[2].partition("`")[0]
-        await run.resolve(decision, call=stored if made else None)
+            await run.resolve("repeat", hold=(await is_held(run)).hold)
+        stored = (held := await is_held(run)).detail.partition("`repeat --call ")[2].partition("`")[0]
+        await run.resolve(decision, call=stored if made else None, hold=held.hold)
         await run.result(timeout_s=20)
     assert [each[0] for each in bank] == [7, "fee", "tax", *made, 8]
     assert not (await run.info()).warnings
+
+
+@pytest.mark.parametrize("names_hold", [True, False])
+@simulated()
+async def test_a_decision_that_arrives_twice_leaves_the_next_hold_open(cluster, client, names_hold):
+    async def body(agent):
+        for order in [7] if code.prompt == "old" else ["fee", 7]:
+            await pay(order, code.prompt)
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        first = (await is_held(run)).hold
+        await run.resolve("repeat", hold=first if names_hold else None)
+        second = (await is_held(run)).hold
+        await cluster.sleep(HOLD_S + 10)  # The run is replayed meanwhile.
+        with pytest.raises(Conflict, match=f"--hold {second}"):
+            await run.resolve("repeat", hold=first if names_hold else None)
+        await run.resolve("keep", hold=second)
+        await run.result(timeout_s=20)
+    assert [each[0] for each in bank] == [7, "fee"]
 
 
 @simulated()

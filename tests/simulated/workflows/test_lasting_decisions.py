@@ -91,8 +91,7 @@ async def test_a_decision_outlasts_the_hold_of_another_call(cluster, client, dec
         await is_held(run)
         await occupied(client)
         await run.resolve(decision)
-        await is_held(run)
-        await run.resolve(decision)
+        await run.resolve(decision, hold=(await is_held(run)).hold)
         await run.result(timeout_s=2000)
     assert len(keys()) == 2 * payments
 

@@ -314,8 +314,9 @@ async def test_keep_is_withdrawn_if_the_call_was_an_added_one(cluster, client, i
     async with client.worker(deployed, strict=True):
         await is_held(run)
         await run.resolve("keep")
-        assert "withdrawn" in (await is_held(run)).detail
-        await run.resolve("repeat")
+        held = await is_held(run)
+        assert "withdrawn" in held.detail
+        await run.resolve("repeat", hold=held.hold)
         assert await run.result(timeout_s=60) == ["fee", "price"]
     assert len(bank) == 2
 

@@ -246,6 +246,7 @@ async def _retry(connection: Connection, name: str, run_id: str) -> None:
 @click.argument("names", metavar="[AGENT ID]", nargs=-1, shell_complete=complete_agent)
 @click.argument("decision", type=click.Choice(["keep", "repeat"], case_sensitive=False))
 @click.option("--call", metavar="NAME", help="The stored call that the new one replaces.")
+@click.option("--hold", metavar="ID", help="The hold that you decide about. A run's later holds need it.")
 @selection_options
 @YES
 @connection_options
@@ -254,6 +255,7 @@ def resolve(
     names: Sequence[str],
     decision: Literal["keep", "repeat"],
     call: str | None,
+    hold: str | None,
     selection: Selection,
     *,
     yes: bool,
@@ -271,19 +273,27 @@ def resolve(
     """
 
     async def change(client: Client, run: RunInfo) -> None:
-        await client.agent(run.agent).get_run(run.id).resolve(decision, call=call)
+        # With the listed hold, nothing happens to a run that has got to its next hold meanwhile.
+        await client.agent(run.agent).get_run(run.id).resolve(decision, call=call, hold=run.hold)
 
     if single := selection.single(*names):
-        asyncio.run(_resolve(connection, *single, decision, call))
+        asyncio.run(_resolve(connection, *single, decision, call, hold))
+    elif hold is not None:
+        raise click.UsageError("--hold names the hold of one run, so give AGENT and ID in place of the filters")
     else:
         asyncio.run(change_all(connection, selection.among("held"), "Resolve", change, yes=yes))
 
 
 async def _resolve(
-    connection: Connection, name: str, run_id: str, decision: Literal["keep", "repeat"], call: str | None
+    connection: Connection,
+    name: str,
+    run_id: str,
+    decision: Literal["keep", "repeat"],
+    call: str | None,
+    hold: str | None,
 ) -> None:
     async with connection.open() as client:
-        await client.agent(name).get_run(run_id).resolve(decision, call=call)
+        await client.agent(name).get_run(run_id).resolve(decision, call=call, hold=hold)
     if connection.as_json:
         write_json({"agent": name, "id": run_id, "decision": decision})
     else:
