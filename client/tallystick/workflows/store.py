@@ -69,6 +69,15 @@ _IF_BUSY: Final = {
 }
 _FOR_RUN: Final = (workflow_pb2.StartRunRequest, workflow_pb2.SendMessageRequest, workflow_pb2.SetScheduleRequest)
 _HELD: Final = "held"
+_LATER_WRITES: Final = (
+    "agent %s has been written to since run %s failed; the run still sees the states that it read then, so it may "
+    "overwrite those changes"
+)
+_RETRIED_BY_RUN: Final = (
+    "agent.run retries run %s, which failed with the same arguments, although agent %s has been written to since. The "
+    "run keeps the results and states that it had then, so it may give an outdated answer or overwrite those changes. "
+    "If this is a new request, such as a later turn of a chat, pass an id as one of the workflow's arguments"
+)
 _LIKE_TIMESTAMP_S: Final = 1.5e9
 _PAGE: Final = 200
 
@@ -235,7 +244,8 @@ class WorkflowStore:
             if error.reason is not Reason.KEY_REUSED or (known := await self._equal_run(request, text)) is None:
                 raise
             started, known.replayed = known, True
-        _warn_of_later_writes(started)
+        if started.has_later_writes:
+            logger.warning(_RETRIED_BY_RUN, started.run.id, started.run.agent)
         if started.replayed and request.if_busy == workflow_pb2.IF_BUSY_REPLACE and started.run.cancel:
             hint = "run %s of agent %s was cancelled or replaced, so a start with its id does nothing. Use another id"
             logger.warning(hint, started.run.id, started.run.agent)
@@ -262,7 +272,8 @@ class WorkflowStore:
     async def retry(self, agent: str, run_id: str, retries: int) -> None:
         cleanup = await self._cleanup(agent, run_id)
         request = workflow_pb2.RetryRunRequest(agent=self.ref(agent), id=run_id, retries=retries)
-        _warn_of_later_writes(await self.write(lambda stub: stub.RetryRun, request))
+        if (await self.write(lambda stub: stub.RetryRun, request)).has_later_writes:
+            logger.warning(_LATER_WRITES, agent, run_id)
         if cleanup:
             logger.warning(
                 "run %s of agent %s called %s after the error that ended it. If that undid earlier steps, a retry "
@@ -511,16 +522,6 @@ def _past_unix_ms(field: str, time: datetime | timedelta | None, now_unix_ms: in
         return max(1, now_unix_ms - milliseconds(field, time))
     text = f"{field} must be a datetime with a time zone, or a positive timedelta that counts back from now"
     raise Invalid(text, metadata={"field": field})
-
-
-def _warn_of_later_writes(retried: workflow_pb2.RunResponse) -> None:
-    if retried.has_later_writes:
-        logger.warning(
-            "agent %s has been written to since run %s failed; the run still sees the states that it read then, "
-            "so it may overwrite those changes",
-            retried.run.agent,
-            retried.run.id,
-        )
 
 
 def _has_other_time(known: workflow_pb2.RunResponse, at_unix_ms: int) -> bool:

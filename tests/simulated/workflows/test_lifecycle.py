@@ -197,6 +197,7 @@ async def test_agent_run_warns_if_it_retries_after_later_writes(cluster, client,
     await client.agent("ann").update({"later": True})
     happened.append("repaired")
     await client.agent("ann").run(broken_tree, 0)
+    assert "pass an id as one of the workflow's arguments" in caplog.text
     assert "has been written to since" in caplog.text and "equal calls" not in caplog.text
 
 
