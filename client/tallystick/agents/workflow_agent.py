@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 
 from tallystick._model.conversion import encode_object, to_json
 from tallystick._model.json import JSON, decode, encode, key_text, pointer
-from tallystick._model.log import Consistency, Operation, OperationKind, Snapshot
+from tallystick._model.log import Consistency, Mutation, Operation, Snapshot
 from tallystick._util.signatures import annotation
 from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid, Reason, Refused
@@ -21,14 +21,12 @@ from tallystick.runs.log import AgentLog
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.schemas.pydantic_models import as_state
 from tallystick.workflows.execution import Execution, execution_of
-from tallystick.workflows.overwrites import Overwrites
+from tallystick.workflows.overwrites import Overwrites, replaced_by
 from tallystick.workflows.saves import SAVE
 from tallystick.workflows.store import WorkflowStore
 
 _WRITES: Final = ("append", "append_many", "record", "update", "checkpoint")
 """These are recorded. Each takes an idempotency key."""
-
-_REPLACING: Final = (OperationKind.SET, OperationKind.REPLACE)
 
 _ONLY_IN_STEPS: Final = (
     "branches", "checkpoints", "compact", "copy_to", "delete", "delete_branch", "delete_checkpoint",
@@ -89,9 +87,12 @@ class WorkflowAgent(Agent):
             return {each.path: each.after for each in diff(decode(self._seen_state), to_json(as_state(args[0])))}
         if write is Agent.save:
             return {"": to_json(as_state(args[0]))}
-        if write is Agent.update and args and isinstance(args[0], Mapping):
-            return {pointer(key): to_json(value) for key, value in args[0].items()}
-        return {each.path: each.value for each in args if isinstance(each, Operation) and each.kind in _REPLACING}
+        if write is Agent.update and isinstance(members := to_json(args[0] if args else options.get("members")), dict):
+            return {pointer(key): value for key, value in members.items()}
+        if write is Agent.append_many:
+            mutations = args[0] if args else options.get("mutations", ())
+            return replaced_by(op for each in mutations if isinstance(each, Mutation) for op in each.operations)
+        return replaced_by(each for each in args if isinstance(each, Operation))
 
     async def _check_overwrite(self, overwrites: Overwrites, replaced: Mapping[str, object]) -> None:
         seen = self._seen_state
@@ -129,9 +130,9 @@ def _outside_steps(agent: Agent) -> tuple[Execution, Scope] | None:
 
 def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
     @functools.wraps(write)
-    async def recorded(agent: WorkflowAgent, /, *args: object, **options: Any) -> object:
-        if (found := _outside_steps(agent)) is None:
-            return await write(agent, *args, **options)
+    async def recorded(self: WorkflowAgent, /, *args: object, **options: Any) -> object:
+        if (found := _outside_steps(self)) is None:
+            return await write(self, *args, **options)
         if options.get("expected_seq") is not None:
             raise Invalid(
                 "a workflow or its tools cannot use expected_seq outside a step, since their own calls are entries of "
@@ -144,15 +145,15 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
             label = "tool.save"
         matched = found[0].saves.next_digest() if label == SAVE else ""
         overwrites, is_stale = found[0].overwrites, found[0].retries and found[0].saves.replayed_reads
-        replaced = agent._replaced_by(write, args, options) if is_stale else {}  # noqa: SLF001 - it wraps its methods
+        replaced = self._replaced_by(write, args, options) if is_stale else {}
 
         async def once(key: str) -> JSON:
             if replaced:
-                await agent._check_overwrite(overwrites, replaced)  # noqa: SLF001
+                await self._check_overwrite(overwrites, replaced)
                 replaced.clear()
             keyed = {**options, "idempotency_key": key_text(options.get("idempotency_key")) or key}
             try:
-                return to_json(await write(agent, *args, **keyed))
+                return to_json(await write(self, *args, **keyed))
             except Refused as error:
                 if matched and error.reason is Reason.KEY_REUSED:
                     return None  # The interrupted save was applied, with the state as it was upcast then.
@@ -161,7 +162,7 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
         given = [args, {name: value for name, value in options.items() if name != "timeout_s"}]
         values = Values(given, identity := to_json(given), is_sent=False)
         result = await found[0].run.record(
-            found[1], label, identity, once, target=agent.name, digest=matched, values=values
+            found[1], label, identity, once, target=self.name, digest=matched, values=values
         )
         overwrites.replayed.update(replaced)
         return from_json(_result_type(write), result)

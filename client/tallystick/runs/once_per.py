@@ -95,7 +95,7 @@ async def make_with_first_arguments(replay: Replay, call: Call, step_call: StepC
     variants, earlier = [step_call], call.found.arguments if call.found is not None else None
     if earlier is not None and (first := step_call.with_given(earlier)) is not step_call:
         variants.insert(0, first)
-        if step_call.step.once_per and call.caller.scope.run.workflow:
+        if step_call.step.once_per:
             replay.notes.warn(
                 f"{call.label} is first tried with the arguments of an unfinished call for the same once_per, which "
                 "may have had its effect. They differ from this run's arguments, so check which of them were used"

@@ -2,12 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 
-from tallystick._model.json import JSON, decode, split_pointer
-from tallystick._model.log import Snapshot
+from tallystick._model.json import JSON, decode, pointer, split_pointer
+from tallystick._model.log import Operation, OperationKind, Snapshot
 from tallystick._rpc.selection import MISSING, value_at
 from tallystick.runs.notes import Notes
+
+
+def replaced_by(operations: Iterable[Operation]) -> dict[str, object]:
+    """Return the values that operations set, by their paths. A deleted value is `MISSING`."""
+    values: dict[str, object] = {}
+    for each in operations:
+        if each.kind in (OperationKind.SET, OperationKind.REPLACE):
+            values[each.path] = each.value
+        elif each.kind is OperationKind.DELETE:
+            values[each.path] = MISSING
+        elif each.kind is OperationKind.MERGE:
+            values.update(_patched(each.path, each.value))
+    return values
+
+
+def _patched(path: str, patch: JSON) -> Iterator[tuple[str, object]]:
+    if isinstance(patch, dict):
+        for key, value in patch.items():
+            yield from _patched(path + pointer(key), value)
+    else:
+        yield path, MISSING if patch is None else patch
 
 
 class Overwrites:

@@ -3,7 +3,7 @@
 import pytest
 
 import tallystick
-from tallystick import ops
+from tallystick import Mutation, ops
 from tests.simulated.workflows.harness import happened, has_status, simulated
 
 pytestmark = pytest.mark.slow
@@ -40,6 +40,9 @@ WRITES = {
     "update": lambda agent, total: agent.update({"total": total}),
     "set": lambda agent, total: agent.append(ops.set("/total", total)),
     "merge": lambda agent, total: agent.save({"total": total}, merge=True),
+    "patch": lambda agent, total: agent.append(ops.merge("", {"total": total})),
+    "many": lambda agent, total: agent.append_many([Mutation.of(ops.set("/total", total))]),
+    "delete": lambda agent, total: agent.append(ops.delete("/total") if total == 1 else ops.set("/total", total)),
     "increment": lambda agent, _: agent.append(ops.increment("/total")),
 }
 
@@ -88,3 +91,16 @@ async def test_a_run_says_that_it_has_used_the_arguments_of_a_failed_one(cluster
         await has_status(run := await client.agent("a").start(pays, amount), "done")
     assert happened == [400, 400]
     assert ("arguments of an unfinished call" in str((await run.info()).warnings)) == (amount != 400)
+
+
+async def pays_in_plain_run(agent, amount):
+    await pay(7, amount)
+
+
+@simulated()
+async def test_a_plain_run_says_so_too(cluster, client, caplog):
+    with pytest.raises(ConnectionError):
+        await client.agent("a").run(pays_in_plain_run, 400)
+    await client.agent("a").run(pays_in_plain_run, 40)
+    assert happened == [400, 400]
+    assert "arguments of an unfinished call" in caplog.text
