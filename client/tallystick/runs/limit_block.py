@@ -1,7 +1,8 @@
 """`Agent.limit`: a block that holds a permit.
 
 Entering it is a call of the run, so a replay enters its blocks in their first order, and without queueing. If a block
-then makes a new call and no longer has its permit, as after a retry, that call waits for one.
+then makes a new call and no longer has its permit, as after a retry, that call waits for one. Threads don't keep that
+order, so outside steps a workflow enters blocks only on the thread of its function.
 
 If a deploy has put a block around work that is then cancelled, that work began without the permit, and its cleanup
 needs none either.
@@ -10,6 +11,7 @@ needs none either.
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
@@ -22,6 +24,7 @@ from tallystick.errors import Invalid
 from tallystick.runs.identity import LIMIT, call_digest
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import CURRENT, Caller, outside_runs
+from tallystick.runs.threads import POOL_TASK
 
 if TYPE_CHECKING:
     from tallystick.runs.permits import Permit
@@ -68,6 +71,7 @@ class LimitBlock:
     def __enter__(self) -> None:
         if running_loop() is self._run.loop:
             raise RuntimeError("`with agent.limit(...)` would block the event loop: use `async with`")
+        self._check_thread()
         caller = self._scope.caller(is_thread=True)
         run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._enter(caller))
         self._mark_code()
@@ -77,6 +81,16 @@ class LimitBlock:
             AROUND.set(permit.around)
             with suppress(RuntimeError):  # The client has been closed.
                 self._run.loop.call_soon_threadsafe(permit.owner.release, permit)
+
+    def _check_thread(self) -> None:
+        """Refuse even the first thread. Once a second one shows the conflict, the first may have made its effects."""
+        is_own_thread = POOL_TASK.get() is None and threading.get_ident() in list(self._run.threads.values())
+        if self._run.workflow and not (self._scope.inside or is_own_thread):
+            raise Invalid(
+                f"workflow {self._run.workflow} uses agent.limit on another thread than its own, so a replay could "
+                "give the permit to the wrong thread. Give the limit to a step with @tallystick.step(limit=...), or "
+                "move the block into a step with arguments"
+            )
 
     def _mark_code(self) -> None:
         if self._permit:

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from contextvars import copy_context
 
 import pytest
 
@@ -77,10 +78,12 @@ def test_the_test_kit_waits_for_no_rate(function):
 
 
 _has_begun, _was_cancelled, _may_end = threading.Event(), threading.Event(), threading.Event()
+_entered = []
 
 
 @pytest.fixture(autouse=True)
 def _clear_events():
+    _entered.clear()
     for event in _has_begun, _was_cancelled, _may_end:
         event.clear()
 
@@ -226,3 +229,58 @@ def test_a_thread_cleans_up_without_the_permit_of_an_added_block(tmp_path):
         run.cancel()
         until_sync(lambda: run.status().has_ended)
         assert (run.status(), client.agent("a").get_state()) == ("cancelled", {"is_released": True})
+
+
+def _enter_block(agent, is_rate=False):
+    with agent.limit(DAILY if is_rate else MUTEX):
+        _entered.append("block")
+
+
+@tallystick.workflow(strict=True)
+def entering_in_executor(agent, is_rate=False):
+    with agent.executor(2) as pool:
+        list(pool.map(lambda _: _enter_block(agent, is_rate), range(2)))
+
+
+@tallystick.workflow(strict=True)
+def entering_in_own_pool(agent, is_rate):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(copy_context().run, _enter_block, agent, is_rate).result()
+
+
+@pytest.mark.parametrize("is_rate", [False, True], ids=["concurrency", "rate"])
+@pytest.mark.parametrize("workflow", [entering_in_executor, entering_in_own_pool])
+def test_a_workflow_refuses_a_block_on_another_thread_before_entering_it(workflow, is_rate):
+    with pytest.raises(tallystick.Invalid, match=r"on another thread.*Give the limit to a step"):
+        tallystick.testing.run(workflow, is_rate)
+    assert _entered == []
+
+
+@tallystick.workflow(strict=True)
+async def entering_in_to_thread(agent):
+    await asyncio.gather(*(asyncio.to_thread(_enter_block, agent) for _ in range(2)))
+
+
+async def test_an_async_workflow_refuses_a_block_on_a_thread(tmp_path):
+    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
+        with pytest.raises(tallystick.Invalid, match="on another thread"):
+            await client.agent("a").run(entering_in_to_thread)
+    assert _entered == []
+
+
+@tallystick.step
+def enter_in_step(_number):
+    _enter_block(tallystick.current_run().agent)
+
+
+@tallystick.workflow(strict=True)
+def entering_in_steps(agent):
+    with agent.limit(NESTED), agent.executor(2) as pool:
+        list(pool.map(enter_in_step, range(2)))
+
+
+@pytest.mark.parametrize("function", [entering_in_steps, entering_in_executor.function], ids=["steps", "plain"])
+def test_threads_can_enter_blocks_inside_steps_and_in_plain_runs(tmp_path, function):
+    with tallystick.sync.connect(tmp_path / "store", timeout_s=60) as client:
+        client.agent("a").run(function)
+    assert _entered == ["block"] * 2
