@@ -1,14 +1,24 @@
-"""Tests for all three adapters: a model call that is cut off is counted, or its run gets a warning."""
+"""Tests for all three adapters: a model call that is cut off or has no price doesn't escape a budget unnoticed."""
 
 import asyncio
 
 import pytest
 
+import tallystick
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.simulated.workflows.harness import has_status, killed_afterwards
 
 PRICE = {"input_tokens": 10_000, "output_tokens": 0}
+
+
+@tallystick.workflow
+async def leading(agent):
+    await (await agent.client.agent("bob").start(replayed)).result()
+
+
+def _declared(workflow, budget):
+    return tallystick.workflow(name=workflow.name, budget=budget)(workflow.function)
 
 
 class CutCalls:
@@ -101,3 +111,39 @@ class CutCalls:
         assert self.outcome("refused", 0, "failed") == (0, 0)
         assert self.outcome("broken", 0, "failed", budget=None) == (0, 0)
         assert self.outcome("broken", 0, "failed", price=dict.fromkeys(PRICE, 0)) == (0, 0)
+
+    @pytest.mark.parametrize("is_child", [False, True], ids=["own budget", "ancestor's budget"])
+    def test_a_check_reports_an_added_budget_for_which_the_model_has_no_price(self, is_child):
+        options = {}
+
+        async def stream():
+            yield 100
+
+        async def body(agent):
+            await self.say(agent, stream, **options)
+            await agent.receive()
+            await self.say(agent, stream, **options)
+
+        def code(budget):
+            return [_declared(leading, budget), replayed] if is_child else [_declared(replayed, budget)]
+
+        async def scenario(cluster, client):
+            async def problems(budget):
+                return [each.problem for each in await client.check_runs(*code(budget)) if not each.is_safe]
+
+            async with client.worker(leading, replayed):
+                run = await client.agent("ann" if is_child else "bob").start(leading if is_child else replayed)
+                await cluster.sleep(30)
+            assert await problems(None) == await problems({"input_tokens": 1000}) == []
+            options["price"] = PRICE
+            assert await problems({"dollars": 5}) == []
+            options.clear()
+            (problem,) = await problems({"dollars": 5})
+            assert "has no price" in problem
+            async with client.worker(*code({"dollars": 5})):
+                await client.agent("bob").send("again")
+                with pytest.raises(tallystick.Invalid, match="has no price"):
+                    await run.result(timeout_s=100)
+
+        PROGRAM["body"] = body
+        simulate(scenario)

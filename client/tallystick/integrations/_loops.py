@@ -131,20 +131,20 @@ class LoopOptions:
                 '"output_tokens": 15}',
                 metadata={"field": "price"},
             )
-        self._price: Price | None = price
+        self.price: Final[Price | None] = price
         self._given: tuple[StepOptions, StepOptions] = model_calls or {}, tool_calls or {}
 
     def inheriting(self) -> LoopOptions:
         """Return these options, completed with those of the agent in whose loop the caller runs."""
         for loop in cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get()[-1:]):
             if loop.options and loop.scope and loop.scope.run is _scope().run:
-                return loop.options.for_subagent(*self._given, self._price)
+                return loop.options.for_subagent(*self._given, self.price)
         return self
 
     def for_subagent(self, model_calls: StepOptions, tool_calls: StepOptions, price: Price | None) -> LoopOptions:
         """Return the options of a subagent that sets the given ones."""
         model, tool = self._given
-        return LoopOptions(_merged(model, model_calls), _merged(tool, tool_calls), price or self._price)
+        return LoopOptions(_merged(model, model_calls), _merged(tool, tool_calls), price or self.price)
 
     @setting(OWN_COUNTS, ())
     def report(self, model: str, input_tokens: int, output_tokens: int, *, is_cut: bool = False) -> None:
@@ -154,7 +154,7 @@ class LoopOptions:
             usage(input_tokens=input_tokens, output_tokens=output_tokens)
         else:
             unknown = dict.fromkeys(("input_tokens", "output_tokens"), _NO_TOKENS)
-        if (price := self._price) is None:
+        if (price := self.price) is None:
             unknown["dollars"] = "has no price. Pass price= to its adapter, with zeros if the model is free"
         elif (dollars := _dollars(price, model, input_tokens, output_tokens)) or has_tokens:
             usage(dollars=dollars)
@@ -265,6 +265,8 @@ class Loop:
         if self.port_check and (is_tool or is_effect):
             await self.port_check.before_effect(label, is_stored=self.has_begun(label, place))
         self._labels.add(label)
+        if self.options and self.options.price is None and (paying := execution_of(outer)):
+            paying.unpriced_calls.add(label)
         self._names.add(self._first_name(label, place))
         if is_tool or label.startswith(APPROVAL):
             self.tool_calls.reach(place)

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NoReturn, cast
 
 from tallystick._model.digests import digest_of
+from tallystick._model.json import decode
 from tallystick._model.limit import HAS_LIMITS
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick._rpc.older_nodes import needs_upgrade, upgrade_needed
@@ -135,6 +136,11 @@ class Checker:
         return result
 
 
+def _figures(text: bytes) -> Collection[str]:
+    """Return the names in the JSON text of a budget or of a run's usage."""
+    return cast("dict[str, float]", decode(text or b"{}"))
+
+
 class _NoLease:
     is_held = False
 
@@ -193,6 +199,7 @@ class _DryExecution(Execution):
         self._cancelled_replay = self._dry_cancel = DryCancelledReplay(self._scope, self.cancellation, self._hold)
         self._why_held = ""
         self._limit_s, self._has_tried_write = checker.limit_s, False
+        self._with_dollars = {each.name for each in checker.workflows if "dollars" in _figures(each.budget_text)}
         awaits = (
             run.wants_message or run.questions or run.awaited or run.conditions or run.due_unix_ms > found.now_unix_ms
         )
@@ -224,6 +231,7 @@ class _DryExecution(Execution):
             await asyncio.wait([code], timeout=_UNWIND_S)
             code.cancel()
         problem = self._why_held or problem or await self._hidden_error(code) or self._dry_cancel.problem()
+        problem = problem or await self._missing_price()
         effects = await self._unasked_effects()
         at_risk = dict.fromkeys([*filter(self._may_repeat, effects), *await self._replaced_effects()])
         others = [each for each in effects if each not in at_risk and not self._is_left_by_retry(each)]
@@ -287,6 +295,31 @@ class _DryExecution(Execution):
             self._was_waiting or self._stored.cancel or await self._unasked()
         ):
             return f"its replay raises {error}"
+        return ""
+
+    async def _missing_price(self) -> str:
+        """Say if a budget that the code declares can't count the run's model calls, or return ""."""
+        has_model = any(label.startswith("model/") for label in self.unpriced_calls)
+        if "graph.run" in self.unpriced_calls:  # Its model calls are no steps, so only their usage shows them.
+            used = _figures(self._stored.usage)
+            has_model |= "input_tokens" in used and "dollars" not in used
+        if not (has_model and self._with_dollars and (workflow := await self._workflow_with_dollars())):
+            return ""
+        return (
+            f"its model has no price, so the budget for dollars of workflow {workflow} would fail the run at any "
+            "further model call. Pass price= to its adapter, with zeros if the model is free"
+        )
+
+    async def _workflow_with_dollars(self) -> str:
+        """Return the workflow of the run, or of an open ancestor, that declares a budget for dollars; otherwise ""."""
+        run = self._stored
+        with suppress(NotFound, Denied):
+            while run.workflow not in self._with_dollars or STATUSES[run.status].has_ended:
+                parent = run.parent.id and (await self.store.get(run.parent.agent, run.parent.id, is_brief=True)).run
+                if not parent or parent.number >= run.number:  # A later run has got the id of the parent.
+                    return ""
+                run = parent
+            return run.workflow
         return ""
 
     async def _new_call(self, *, or_wait: bool) -> str:

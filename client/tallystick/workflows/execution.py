@@ -147,6 +147,8 @@ class Execution:
         self.is_strict: Final = is_strict or workflow.strict
         self.is_free_of_pause: Final = stored.is_free_of_pause
         self.budgeted: Final = stored.budgeted
+        self.unpriced_calls: Final[set[str]] = set()
+        """The labels of the calls that the code has asked for through adapters without a price."""
         self.children: Final = FailedChildren(self.store, stored)
         self.claims: Final[list[HeldClaim]] = []
         self.is_end_stored = False

@@ -123,3 +123,24 @@ def test_calls_that_have_waited_for_a_permit_are_refused_too(call):
 
 def test_a_cleanup_may_make_ten_calls():
     assert paid_calls(model, turns=10, status="cancelled") == 10
+
+
+@tallystick.workflow(strict=True, budget={"dollars": 5})
+async def without_price(agent):
+    await run_graph(agent, deployed.graph, {"log": []})
+    await agent.receive()
+
+
+@pytest.mark.parametrize("figures", [{}, {"input_tokens": 10, "dollars": 1}])
+def test_a_check_asks_for_no_price_if_a_graph_calls_no_model(figures):
+    async def node():
+        if figures:
+            tallystick.usage(**figures)
+
+    async def scenario(_cluster, client):
+        async with client.worker(without_price):
+            await has_status(await client.agent("ann").start(without_price), "waiting")
+        assert (await client.check_runs(without_price))[0].is_unchanged
+
+    deploy(sequence(node))
+    simulate(scenario)
