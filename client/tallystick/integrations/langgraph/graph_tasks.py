@@ -42,6 +42,7 @@ from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
+from tallystick.integrations.langgraph.graph_settling import Settling
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
     SEND_AGAIN,
@@ -64,7 +65,6 @@ from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import Execution
-from tallystick.workflows.suspension import only_waits
 from tallystick.workflows.values import Suspended
 
 _REPEATS_TASKS: Final = not is_at_least("langgraph", "1.3")
@@ -77,9 +77,6 @@ _NO_RETRY: Final = (
     f"which effects have happened, and {SEND_AGAIN}"
 )
 _NS: Final = "langgraph_checkpoint_ns"
-_LOOK_AGAIN_S: Final = 0.5
-_SETTLE_S: Final = 60.0
-"""How long an error or interrupt waits for the work beside it."""
 _TASK_IDS: Final = re.compile(r":[^|]*")
 _LAST_INPUT: Final[ContextVar[tuple[UUID, object] | None]] = ContextVar("tallystick_graph_input", default=None)
 _RUNNING: Final[ContextVar[GraphTasks | None]] = ContextVar("tallystick_graph_tasks", default=None)
@@ -232,6 +229,7 @@ class GraphTasks(BaseCallbackHandler):
         self._parts: dict[object, Part] = {}
         """The part that each of LangChain's runs belongs to, and the part of each task by its `ns`."""
         self._open: dict[UUID, Part] = {}
+        self.settling: Final = Settling(self._execution, self._parts, self._open, self._chains, self._subgraphs)
         self._failed_names: dict[tuple[Scope, str], list[str]] = {}
         self._callers: dict[str, Scope] = {}
         self._lock = threading.Lock()
@@ -272,50 +270,6 @@ class GraphTasks(BaseCallbackHandler):
             _FAILING.set(None)
             for run_id in list(self._open):
                 self._end(run_id, asyncio.CancelledError())
-
-    async def settle(self, run_id: UUID, error: BaseException) -> None:
-        """Let the work beside a failed task finish. LangGraph would cancel it or leave it running, and repeat it."""
-        if (part := self._open.get(run_id)) and part.runner and isinstance(error, Exception):
-            own, part.runner = part.runner, None
-            beside = [self._open.get(each) for each in part.inner]
-            if not isinstance(error, GraphBubbleUp):
-                beside += [each for each in [*self._open.values()] if each.outer is part.outer]
-            runners = {each.scope: each.runner for each in beside if each and each.runner and each.runner is not own}
-            waits, now_s = self._execution.suspension.waits, self._run.loop.time
-            # A call that waits for a permit may get it from the work that finishes here, and would then be cut off.
-            earlier, until_s = {each for each in waits if not each.is_at_limit}, now_s() + _SETTLE_S
-            while now_s() < until_s:
-                lasting = [each for each in waits if each.question or each in earlier]
-                busy = {task for scope, task in runners.items() if not (task.done() or only_waits(scope, lasting))}
-                if not busy:
-                    break
-                await asyncio.wait(busy, timeout=_LOOK_AGAIN_S)
-
-    async def settle_subgraphs(self, run_id: UUID, error: BaseException) -> None:
-        """Let the subgraphs of a task or tool end before it does. `gather` leaves them running when one raises."""
-        if not ((part := self._open.get(run_id)) and part.runner and isinstance(error, Exception)):
-            return
-        waits, now_s = self._execution.suspension.waits, self._run.loop.time
-        until_s = now_s() + _SETTLE_S
-        while run_id in self._open and (runners := self._subgraph_runners(part)):
-            tasks = [*filter(None, runners)]
-            is_stuck = now_s() >= until_s or only_waits(part.scope, [each for each in waits if each.question])
-            if is_stuck and not (tasks and isinstance(error, GraphInterrupt)):  # As for the tasks beside an interrupt.
-                break
-            await (asyncio.wait(tasks, timeout=_LOOK_AGAIN_S) if tasks else asyncio.sleep(_LOOK_AGAIN_S))
-        if cancelled := self._cancel_subgraphs(part):
-            await asyncio.wait(cancelled, timeout=_SETTLE_S)
-
-    def _subgraph_runners(self, part: Part) -> list[asyncio.Task[Any] | None]:
-        return [
-            task
-            for run_id, task in self._chains.copy().items()
-            if run_id in self._subgraphs and part.scope in self._parts[run_id].scope.chain
-            if not (task and task.done())
-        ]
-
-    def _cancel_subgraphs(self, part: Part) -> list[asyncio.Task[Any]]:
-        return [each for each in self._subgraph_runners(part) if each and (each.cancelling() or each.cancel())]
 
     def check_input(self, ns: str, found: CheckpointTuple | None, run_id: UUID, given: object) -> None:
         """Refuse to continue a subgraph with the input of another. LangGraph knows them only by their order."""
@@ -732,7 +686,7 @@ class GraphTasks(BaseCallbackHandler):
             self._finish_counting(part, error)
             suspension.count_call(part.outer, -1)
             if is_cancel:
-                self._cancel_subgraphs(part)
+                self.settling.cancel_subgraphs(part)
                 self._execution.waits.cuts.end_waits(scope, is_cut=True)
                 if part.label.startswith("tool/") and not part.runner:
                     keep_worker(self._root.scope)
@@ -822,22 +776,6 @@ class GraphTasks(BaseCallbackHandler):
             function()
         else:
             self._run.loop.call_soon_threadsafe(function)
-
-
-class Settling(BaseCallbackHandler):
-    """Holds back the error of a task. The callbacks of `GraphTasks` can't wait, since blocking code calls them too."""
-
-    run_inline = ignore_llm = ignore_chat_model = True
-
-    def __init__(self, tasks: GraphTasks) -> None:
-        self._tasks = tasks
-
-    async def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
-        await self._tasks.settle_subgraphs(run_id, error)
-        await self._tasks.settle(run_id, error)
-
-    async def on_tool_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
-        await self._tasks.settle_subgraphs(run_id, error)
 
 
 class HoldingStarts(BaseCallbackHandler):

@@ -77,7 +77,6 @@ from tallystick.integrations.langgraph.graph_tasks import (
     GraphTasks,
     HoldingStarts,
     LateModelError,
-    Settling,
     check_subgraph,
     check_task_call,
 )
@@ -562,7 +561,7 @@ class _Turn:
         self._raised, self._origins, self._tasks = {}, {}, tasks
         own: RunnableConfig = {"metadata": {_TURN: self._name, _OWNER: self._owner}}
         config = merge_configs(
-            self._config, self._at(), own, {"callbacks": [Settling(tasks), tasks, HoldingStarts(tasks), self._defaults]}
+            self._config, self._at(), own, {"callbacks": [tasks.settling, tasks, HoldingStarts(tasks), self._defaults]}
         )
         async with tasks.running():  # The mode "messages" makes models stream, and `tasks` emits their tokens.
             stream = self._graph.astream(

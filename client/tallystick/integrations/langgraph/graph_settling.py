@@ -1,0 +1,93 @@
+"""Let the work beside a failed task or tool of a graph end before LangGraph sees the error."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langgraph.errors import GraphBubbleUp, GraphInterrupt
+
+from tallystick.workflows.execution import Execution
+from tallystick.workflows.suspension import only_waits
+
+if TYPE_CHECKING:
+    from tallystick.integrations.langgraph.graph_tasks import Part
+
+_LOOK_AGAIN_S: Final = 0.5
+_SETTLE_S: Final = 60.0
+"""How long an error or interrupt waits for the work beside it."""
+
+
+class Settling(BaseCallbackHandler):
+    """Holds back the error of a task. The callbacks of `GraphTasks` can't wait, since blocking code calls them too.
+
+    It reads the tables that `GraphTasks` keeps up to date and describes. Any thread may change them meanwhile.
+    """
+
+    run_inline = ignore_llm = ignore_chat_model = True
+
+    def __init__(
+        self,
+        execution: Execution,
+        parts: Mapping[object, Part],
+        open_parts: Mapping[UUID, Part],
+        chains: dict[UUID, asyncio.Task[Any] | None],
+        subgraphs: Mapping[object, str],
+    ) -> None:
+        self._execution, self._parts, self._open = execution, parts, open_parts
+        self._chains, self._subgraphs = chains, subgraphs
+
+    async def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        await self._settle_subgraphs(run_id, error)
+        await self._settle(run_id, error)
+
+    async def on_tool_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        await self._settle_subgraphs(run_id, error)
+
+    async def _settle(self, run_id: UUID, error: BaseException) -> None:
+        """Let the work beside a failed task finish. LangGraph would cancel it or leave it running, and repeat it."""
+        if (part := self._open.get(run_id)) and part.runner and isinstance(error, Exception):
+            own, part.runner = part.runner, None
+            beside = [self._open.get(each) for each in part.inner]
+            if not isinstance(error, GraphBubbleUp):
+                beside += [each for each in [*self._open.values()] if each.outer is part.outer]
+            runners = {each.scope: each.runner for each in beside if each and each.runner and each.runner is not own}
+            waits, now_s = self._execution.suspension.waits, self._execution.run.loop.time
+            # A call that waits for a permit may get it from the work that finishes here, and would then be cut off.
+            earlier, until_s = {each for each in waits if not each.is_at_limit}, now_s() + _SETTLE_S
+            while now_s() < until_s:
+                lasting = [each for each in waits if each.question or each in earlier]
+                busy = {task for scope, task in runners.items() if not (task.done() or only_waits(scope, lasting))}
+                if not busy:
+                    break
+                await asyncio.wait(busy, timeout=_LOOK_AGAIN_S)
+
+    async def _settle_subgraphs(self, run_id: UUID, error: BaseException) -> None:
+        """Let the subgraphs of a task or tool end before it does. `gather` leaves them running when one raises."""
+        if not ((part := self._open.get(run_id)) and part.runner and isinstance(error, Exception)):
+            return
+        waits, now_s = self._execution.suspension.waits, self._execution.run.loop.time
+        until_s = now_s() + _SETTLE_S
+        while run_id in self._open and (runners := self._subgraph_runners(part)):
+            tasks = [*filter(None, runners)]
+            is_stuck = now_s() >= until_s or only_waits(part.scope, [each for each in waits if each.question])
+            if is_stuck and not (tasks and isinstance(error, GraphInterrupt)):  # As for the tasks beside an interrupt.
+                break
+            await (asyncio.wait(tasks, timeout=_LOOK_AGAIN_S) if tasks else asyncio.sleep(_LOOK_AGAIN_S))
+        if cancelled := self.cancel_subgraphs(part):
+            await asyncio.wait(cancelled, timeout=_SETTLE_S)
+
+    def _subgraph_runners(self, part: Part) -> list[asyncio.Task[Any] | None]:
+        return [
+            task
+            for run_id, task in self._chains.copy().items()
+            if run_id in self._subgraphs and part.scope in self._parts[run_id].scope.chain
+            if not (task and task.done())
+        ]
+
+    def cancel_subgraphs(self, part: Part) -> list[asyncio.Task[Any]]:
+        """Cancel the subgraphs that are still running under a part, and return their asyncio tasks."""
+        return [each for each in self._subgraph_runners(part) if each and (each.cancelling() or each.cancel())]
