@@ -309,7 +309,7 @@ class Loop:
             is_tool=is_tool,
             is_effect=is_effect,
             loop_input=self.input_digest,
-            tool_input=_tool_input(arguments),
+            tool_input=model_output_digest(arguments),
             only_asks=only_asks,
             on_admitted=note_unsaved,
             may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
@@ -491,16 +491,16 @@ class Loop:
 
     async def _kept_call(self, tool: str, place: JSON, arguments: JSON) -> str:
         """Return the name of the stored call that a person has let a tool call keep, or an empty string."""
-        scope, label, given = _scope(), f"tool/{tool}", _tool_input(arguments)
+        scope, label, given = _scope(), f"tool/{tool}", model_output_digest(arguments)
         step = replace(_STEP, label=label, name=label, is_tool=True, loop_input=self.input_digest, tool_input=given)
         name = await check_before_approval(scope, step.call((self.id, place, None), {}), self.port_check)
         is_made_again = self.end and self.end.is_made_again(self._first_name(label, place))
         return "" if is_made_again else name
 
 
-def _tool_input(arguments: object) -> str:
-    """A model can send values that `digest_of` would refuse, such as huge numbers."""
-    return "" if arguments is None else digest_of(json.dumps(arguments, sort_keys=True, default=str))
+def model_output_digest(value: object) -> str:
+    """Return a digest of what a model has sent, or "" for None. `digest_of` would refuse some, such as huge numbers."""
+    return "" if value is None else digest_of(json.dumps(value, sort_keys=True, default=str))
 
 
 def _approval_key(name: str, arguments: JSON) -> str:

@@ -10,7 +10,6 @@ same id repeats its seqs.
 from __future__ import annotations
 
 import dataclasses
-import json
 import secrets
 import uuid
 from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -32,14 +31,13 @@ from pydantic_ai.result import StreamedRunResult
 
 from tallystick import ops
 from tallystick._client import Client
-from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.log import Operation
 from tallystick._model.names import NAME_CHARS, quote
 from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.integrations._attempts import read_and_write
 from tallystick.integrations._connection import Connected, Connection, Store
-from tallystick.integrations._loops import SCOPES_WITH_LOOPS
+from tallystick.integrations._loops import SCOPES_WITH_LOOPS, model_output_digest
 from tallystick.integrations._values import pack, unpack, unpack_all
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, save_rest, was_cut
 from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row
@@ -407,7 +405,7 @@ def _answer_digest(entries: Sequence[ConversationEntry]) -> str | None:
     if not replies:
         return None
     calls = [[each.tool_name, each.args_as_dict()] for each in replies[-1].tool_calls]  # An output tool has no text.
-    return digest_of(json.dumps([replies[-1].text, calls], sort_keys=True, default=str))
+    return model_output_digest([replies[-1].text, calls])
 
 
 def _dump(record: ConversationRecord) -> str:
