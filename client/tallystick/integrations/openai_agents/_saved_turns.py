@@ -1,10 +1,14 @@
 """Keep a deploy that renames an agent, or changes its key, from saving a turn to the session twice.
 
-After such a deploy, the replay doesn't find the turn's steps and runs it again. If the run has already saved a turn
-with the same session, input and context, the new turn stands in for that one and isn't saved.
+The steps of a turn are stored under the agent's name and key. If a deploy changes either, the replay doesn't find those
+steps and runs the turn again, although the session already has it.
 
-The replay may later ask for the saved turn after all. The deploy has then added an equal turn in front of it, so the
-session gets the new turn at that point.
+To notice that, the step that saves a turn stores a receipt, which identifies the session, the input and the context.
+Before a new turn is saved, this module looks for a matching receipt among the steps that the replay hasn't asked for.
+If there is one, the new turn "stands in" for the saved turn: it is taken for the same turn, and isn't saved again.
+
+That is wrong if the deploy has instead added a second turn with the same input in front of the saved one. The replay
+then asks for the saved turn after all, and the new turn is added to the session at that point.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ _SAVED_BEFORE_RETRY: Final = (
 
 
 class SavedTurns:
-    """The turns that earlier executions have saved, as one loop sees them."""
+    """Compares the turn of one loop with the turns that earlier executions of the run have saved to a session."""
 
     def __init__(self, loop: Loop, session: str) -> None:
         self._loop, self._scope = loop, cast("Scope", loop.scope)
@@ -40,17 +44,22 @@ class SavedTurns:
         self._turn = digest_of([self._scope.id, session, loop.input_digest])
 
     def receipt(self, items: Sequence[Any]) -> JSON:
-        """Return the result of the step that saves these items as the end of this loop's turn."""
+        """Return the receipt for this turn, which the step that saves its last items stores as its result.
+
+        `turn` is equal for matching turns, `loop` leads to the turn's other steps, and `answer` shows whether a turn
+        that runs again ends with another answer.
+        """
         return {"turn": self._turn, "loop": self._loop.id, "answer": _answer_digest(items)}
 
     def has_own_write(self) -> bool:
-        """Return whether an earlier execution has begun to save this very loop's turn."""
+        """Return whether an earlier execution has begun to save this turn under its present name and key."""
         return self._loop.has_begun("session/add", None) or self._loop.has_begun("session/read", "part 1")
 
     async def read(self, place: str | int, present: object) -> object:
         """Return the history for the model. `present` is what the session holds now.
 
-        If the session already has this turn, the model gets the history that the saved turn began with.
+        If the session already has this turn, the model would see its own earlier answer there. So it gets the history
+        that the saved turn began with instead.
         """
         if self._loop.has_begun("session/read", place) or not (found := await self._find()):
             return present
@@ -58,10 +67,13 @@ class SavedTurns:
         return present if earlier is None else earlier
 
     async def stand_in(self, items: Sequence[Any], store: Callable[[], Awaitable[None]] | None) -> bool:
-        """Return whether the session already has this turn.
+        """Return whether the session already has a matching turn, in which case the caller must not save this one.
+
+        A finished turn also takes the place of the saved one, so that no other turn can match it. The run gets a
+        warning if their answers differ.
 
         Args:
-            store: saves this turn if the replay later asks for the saved one too. It is None for an unfinished turn.
+            store: saves this turn, and is kept for `store_stand_in`. It is None for an unfinished turn.
         """
         if (found := await self._find()) and store:
             saved, notes = found[0], self._scope.run.replay.notes
@@ -73,22 +85,25 @@ class SavedTurns:
         return found is not None
 
     async def store_stand_in(self) -> None:
-        """Save any new turn that has stood in for this one, since the code turns out to have both."""
+        """If a new turn was taken for this one, save it now. The replay has reached both, so they are two turns."""
         name = first_call_name("session/add", None, self._scope.inside, self._loop.id)
         if store := self._scope.stand_ins.get(name):
             await store()
             del self._scope.stand_ins[name]
 
     async def note_passed(self) -> None:
-        """Let the run warn if it never asks for a saved turn, since this one may be the same with another input."""
+        """Note the saved turns that the replay hasn't asked for, before this turn is saved as a new one.
+
+        This turn may be one of them with a changed input. So the run gets a warning if it ends without asking for them.
+        """
         note_passed(self._scope, steps := await self._unasked(), are_due=True)
-        # The end of the run can't judge these, since unchanged code may never come back to them either.
+        # After a retry, even unchanged code may skip a turn that handled the error. So compare those turns now.
         retried = [each for each in steps if may_have_handled_error(self._scope, each)]
         if await self._equal_turn(retried):
             self._scope.run.replay.notes.warn(_SAVED_BEFORE_RETRY)
 
     async def _find(self) -> tuple[StoredCall, dict[str, JSON]] | None:
-        """Return the step that has saved an equal turn, and its receipt."""
+        """Return the step that has saved a matching turn, and its receipt. Return None if there is no such step."""
         if not self._scope.run.workflow:  # Even unchanged code may skip a turn in a plain run, so that only warns.
             return None
         steps = await self._unasked()
@@ -103,7 +118,11 @@ class SavedTurns:
         return None
 
     async def _unasked(self) -> list[StoredCall]:
-        """Return the stored writes to sessions that unchanged code would still ask for, except perhaps in a retry."""
+        """Return the steps that have saved a turn, and that the replay hasn't asked for yet.
+
+        Steps that unchanged code may skip, because of `done()` or a lost task, are left out. Those that a retry may
+        skip are included, and the callers check for them.
+        """
         scope, replay = self._scope, self._scope.run.replay
         if not replay.stored.may_have_unasked(scope, "session/add"):
             return []
@@ -116,7 +135,7 @@ class SavedTurns:
         return [each for each in steps if not each.origin.is_skippable or self._follows_same_no(each.origin)]
 
     def _follows_same_no(self, origin: Origin) -> bool:
-        """Return whether `done()` has said no for the same steps before a stored turn and before this one."""
+        """Return whether a stored turn and this one are guarded by the same `if not done(...)` checks."""
         caller = self._caller
         return not origin.outer_done and (origin.made_for, origin.within) == (caller.made_for, caller.within)
 
@@ -127,6 +146,6 @@ class SavedTurns:
 
 
 def _answer_digest(items: Sequence[Any]) -> str:
-    """Return a digest of the text in a turn's last item. Its ids differ in each reply."""
+    """Return a digest of the text in a turn's last item. The item's ids are left out, since each reply has new ones."""
     content = items[-1].get("content") if items else None
     return digest_of(repr([each.get("text") for each in content] if isinstance(content, list) else content))
