@@ -1912,24 +1912,24 @@ class SyncAgent:
         return self._inner.executor(max_workers)
 
     def limit(self, limit: Limit, *, key: object = "", units: float = 1) -> LimitBlock:
-        """In a run, wait for a permit of a limit, and hold it during a block.
+        """In a run, wait for a permit of a limit, and hold it for as long as a block lasts.
 
         In a workflow, the block keeps its permit during waits and after a crash. Inside a step or a plain run, the
         permit ends with the lease.
 
         If a deploy adds the block around a run's stored effects and that run is cancelled, its `except` and `finally`
-        blocks clean up without this permit. Other new calls wait for it.
+        blocks clean up without this permit. Any other new call in the block waits for it.
 
         Example:
             with agent.limit(TENANT, key=tenant):
                 write_report(tenant)
 
         Args:
-            key: A text, an integer or a UUID. Each key counts separately.
-            units: How much of the rate the block uses.
+            key: A text, an integer or a UUID. Each key is counted separately.
+            units: How much of the limit's rate the block uses up.
 
         Raises:
-            Invalid: Outside steps, a workflow's other threads can't enter blocks.
+            Invalid: A workflow enters the block outside a step, on another thread than that of its function.
             Conflict: `RUN_CIRCLE`, the holders all wait for this block or for each other.
             QuotaExceeded: `PERMIT_QUOTA`, the store has too many waiters or keys.
             Unavailable: `BEHIND`, not all nodes have been upgraded.
