@@ -191,8 +191,5 @@ def find_writer(tables: Tables, namespace: str, for_run: str) -> RunRecord | Non
     """Return the run whose token a command has, if any. Its lease doesn't guard what it writes outside its own log."""
     run = tables.workflows.run_with_token(for_run) if for_run else None
     if for_run and (run is None or run.namespace != namespace):
-        raise StaleOwner(
-            "the run that makes this write has been deleted or erased, so nothing more is stored for it",
-            metadata={"run_is_gone": "true"},
-        )
+        raise StaleOwner("the run that makes this write has been deleted or erased, so nothing more is stored for it")
     return run

@@ -20,7 +20,6 @@ from tallystick_node.core.types import MAIN, Idempotency, LogRecord, RememberedK
 
 if TYPE_CHECKING:
     from tallystick_node.core.branches import BranchDeletedEvent
-    from tallystick_node.core.erasures import ErasureTables
     from tallystick_node.core.logs import DeletedEvent
     from tallystick_node.core.state_machine import Event, Tables
     from tallystick_node.core.types import Target
@@ -176,15 +175,10 @@ def keep_erased_keys(tables: Tables, logs: Iterable[LogRecord], now_unix_ms: int
             tables.erasures.add_keys(names, now_unix_ms + limits.ERASED_KEYS_MS)
 
 
-def is_erased_key(erasures: ErasureTables, target: Target, key: str, time_unix_ms: int) -> bool:
-    """Return whether a recently erased agent of this name had the key."""
-    # The time is that at which a node received the command, so a delay within the cluster does not count.
-    return erasures.count > 0 and time_unix_ms < erasures.key_expiry_unix_ms(_erased_key_name(target, key))
-
-
 def check_erased_key(tables: Tables, target: Target, key: str, time_unix_ms: int) -> None:
     """Raise `Invalid` (`KEY_REUSED`) if an erased agent of this name had the key."""
-    if is_erased_key(tables.erasures, target, key, time_unix_ms):
+    # The time is that at which a node received the command, so a delay within the cluster does not count.
+    if tables.erasures.count and time_unix_ms < tables.erasures.key_expiry_unix_ms(_erased_key_name(target, key)):
         raise Invalid(
             f"agent {target.agent!r} was erased after a write with this idempotency key was applied",
             reason=Reason.KEY_REUSED,

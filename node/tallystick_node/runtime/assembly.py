@@ -125,7 +125,7 @@ class NodeParts:
             (self.erased_files, self.contexts, self.permit_timer, self.workflow_changes, self.value_changes)
         )
         self._applier.lease_listeners.append(self.lease_expiry)
-        self._applier.on_refusal = self.erased_files.on_refusal
+        self._applier.on_no_change = self.erased_files.on_no_change
         self._copies = SnapshotCopies(config.data_folder, self.database, self._fail)
         if config.peer_address is not None:
             self._build_snapshots()

@@ -13,10 +13,9 @@ from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.consensus.entries import decode_entry
 from tallystick_node.consensus.interfaces import CommittedEntry, StateNotLoadedError
 from tallystick_node.consensus.limits import APPLY_BATCH_BYTES, APPLY_BATCH_ENTRIES
-from tallystick_node.core.access import OlderRules
 from tallystick_node.core.leases import LeaseRecord, LeaseResult
 from tallystick_node.core.state_machine import Command, Event, Outcome
-from tallystick_node.core.types import Applied, LogRecord, Refusal
+from tallystick_node.core.types import Applied, LogRecord
 from tallystick_node.core.workflows.runs import RunsResult
 from tallystick_node.encoding.commands import decode_commands
 from tallystick_node.feed.feed import Feed
@@ -51,7 +50,7 @@ class EntryApplier:
     Attributes:
         rules: always has the access document of the applied state. It changes before watchers and callers continue.
         listeners: get the events in this order, after the feed and before waiting calls.
-        on_refusal: gets each command that was not carried out, with its outcome, once there has been an erasure.
+        on_no_change: gets each command that changed nothing, such as a refusal or a retry, after the first erasure.
     """
 
     def __init__(self, database: Database, feed: Feed, rules: ActiveRules | None = None) -> None:
@@ -60,7 +59,7 @@ class EntryApplier:
         self._feed = feed
         self.listeners: Final[list[EventListener]] = []
         self.lease_listeners: Final[list[LeaseListener]] = []
-        self.on_refusal: Callable[[Command, Outcome], None] = lambda *_: None
+        self.on_no_change: Callable[[Command], None] = lambda _: None
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._waiters = 0
         self._loaded_for = 0
@@ -112,7 +111,7 @@ class EntryApplier:
             self._publish(events)
         self._report_leases(applied)
         if self._database.reads.erasures.count:
-            self._report_refusals(decoded, applied)
+            self._report_no_changes(decoded, applied)
         return [_by_proposal(proposals, results) for proposals, results in zip(decoded, applied, strict=True)]
 
     def _load_states(self, first_index: int, decoded: Sequence[Sequence[Sequence[Command]]]) -> None:
@@ -175,13 +174,13 @@ class EntryApplier:
             for listener in self.lease_listeners:
                 listener.on_leases_changed(records)
 
-    def _report_refusals(
+    def _report_no_changes(
         self, decoded: Sequence[Sequence[Sequence[Command]]], applied: Sequence[Sequence[Applied]]
     ) -> None:
         for proposals, results in zip(decoded, applied, strict=True):
             for command, result in zip(chain.from_iterable(proposals), results, strict=True):
-                if isinstance(result.outcome, Refusal | OlderRules):
-                    self.on_refusal(command, result.outcome)
+                if not result.events and not isinstance(result.outcome, LeaseResult):  # Renewals have no events.
+                    self.on_no_change(command)
 
     def _wake_waiting(self) -> None:
         while self._waiting and (self._waiting[0][0] <= self.position or self._waiting[0][2].done()):

@@ -8,6 +8,8 @@
 Each node does this by itself when the state has more erasures than its files: the database records its own number
 (`storage/state/erasures.py`), and `erased` has that of the rest. So a node finishes after any restart, and does it
 again if it gets a copy from a peer that had not finished.
+
+After a delayed write of an erased agent (`late_writes.py`), the node cleans its journal again.
 """
 
 from __future__ import annotations
@@ -23,13 +25,11 @@ from typing import Final
 from tallystick_node.consensus.limits import APPLY_BATCH_ENTRIES
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
-from tallystick_node.core.access import Checked
-from tallystick_node.core.idempotency import is_erased_key
-from tallystick_node.core.state_machine import Command, Event, Outcome
-from tallystick_node.core.types import Refusal
+from tallystick_node.core.state_machine import Command, Event
 from tallystick_node.feed.feed import Feed
 from tallystick_node.services.applier import Outcomes, apply_journal
-from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, DiskFullError, StorageError
+from tallystick_node.services.late_writes import is_late_write, may_have_late_writes
+from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError, StorageError
 from tallystick_node.storage.files import FileSystem, RealFiles, write_whole
 from tallystick_node.storage.journal.journal import Journal
 from tallystick_node.storage.state.database import Database
@@ -45,6 +45,8 @@ _RECEIVED: Final = (INCOMING_PREFIX, NEXT_NAME)
 RETRY_S: Final = 5.0
 SLOW_MEMBERS_S: Final = 5.0
 """Time for which entries are kept for members that lack them. Those then need a snapshot."""
+LATE_WRITES_PAUSE_S: Final = 30.0
+"""Time for which further late writes are collected, so that members that are behind can catch up from the journal."""
 _POLL_S: Final = 0.1
 
 
@@ -74,10 +76,12 @@ class ErasedFiles:
         self._reserve_bytes = reserve_bytes
         self._folder = database.path.parent
         self._erasures = database.reads.erasures
-        self._marked = self._read_mark()
+        self._marked = self._cleaned = self._read_mark()
+        self._cleaned_twice = 0
+        """The newest erasure after which the journal was cleaned twice. Late writes no longer hold it up."""
         self._seen_count = self._erasures.count
         self._due = asyncio.Event()
-        self._has_late_write = False
+        self._has_late_write = may_have_late_writes(database, journal)  # A crash may have come before the mark.
         self._failure = ""
         self._step = ""
         self._segment_for = self._segment_index = 0
@@ -85,48 +89,39 @@ class ErasedFiles:
 
     @property
     def finished(self) -> int:
-        """Number of the newest erasure of which the files have nothing any more."""
-        return 0 if self._has_late_write else min(self._erasures.rewritten, self._marked)
+        """Number of the newest erasure of which the files have nothing any more, apart from repeated late writes."""
+        return min(self._erasures.rewritten, max(self._cleaned_twice, 0 if self._has_late_write else self._marked))
 
     @property
     def waits(self) -> str:
         """Why the last attempt failed, or else the present step; empty if there is nothing to do."""
         return self._failure or self._step
 
-    def on_events(self, _events: Sequence[Event], /) -> None:
+    def on_events(self, events: Sequence[Event], /) -> None:
         """If the state has a new erasure, start to clean the files, and drop what is kept in memory."""
         count = self._erasures.count
-        if count > self.finished:
+        if not events:  # A snapshot has skipped entries, and the journal may still have them.
+            self._has_late_write |= may_have_late_writes(self._database, self._journal)
+        if self._has_work:
             self._due.set()
         if count != self._seen_count:
             self._seen_count = count
             self._feed.drop_events()
             self._database.reads.drop_states()
 
-    def on_refusal(self, command: Command, outcome: Outcome) -> None:
-        """Clean the journal again after a delayed write of an erased agent. It is refused, but its entry has data."""
-        metadata = outcome.metadata if isinstance(outcome, Refusal) else {}
-        if "erased" in metadata or "run_is_gone" in metadata or self._has_erased_key(command):
+    def on_no_change(self, command: Command) -> None:
+        """Clean the journal again if the command is a delayed write of an erased agent."""
+        if not self._has_late_write and is_late_write(self._database.reads, command):
             self._has_late_write = True
             self._due.set()
-
-    def _has_erased_key(self, command: Command) -> bool:
-        """An old lease or old access rules stop a write before its key is looked at."""
-        write = command.command if isinstance(command, Checked) else command
-        target, idempotency = getattr(write, "target", None), getattr(write, "idempotency", None)
-        try:
-            return bool(
-                target and idempotency and is_erased_key(self._erasures, target, idempotency.key, write.time_unix_ms)
-            )
-        except DiskFailedError:  # The entry has been applied, so this must not look like a failure to apply it.
-            return True
 
     async def run(self) -> None:
         """Clean the files whenever it is necessary, until cancelled."""
         while True:
-            while self.finished >= self._erasures.count:
-                self._due.clear()
-                await self._due.wait()
+            await self._until(lambda: self._has_work)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LATE_WRITES_PAUSE_S):
+                    await self._until(lambda: self.finished < self._erasures.count)
             try:
                 await self._clean(self._erasures.count)
             except (StorageError, OSError) as error:
@@ -137,6 +132,15 @@ class ErasedFiles:
                     log.warning("could not remove erased data from the files; retrying", extra=extra)
                 self._failure = str(error)
                 await asyncio.sleep(RETRY_S)
+
+    @property
+    def _has_work(self) -> bool:
+        return self._has_late_write or min(self._erasures.rewritten, self._marked) < self._erasures.count
+
+    async def _until(self, is_met: Callable[[], bool]) -> None:
+        while not is_met():
+            self._due.clear()
+            await self._due.wait()
 
     async def _clean(self, number: int) -> None:
         if self._has_late_write:
@@ -158,6 +162,7 @@ class ErasedFiles:
         while copies := copies & self._names(EXPORT_PREFIX, *_RECEIVED):  # noqa: ASYNC110 - files have no event
             await asyncio.sleep(_POLL_S)
         await self._mark(number)
+        self._cleaned_twice, self._cleaned = self._cleaned, number
         self._step = ""
         log.info("removed erased data from the files", extra={"event": "erasure_finished", "number": number})
 

@@ -16,7 +16,7 @@ from typing import Final
 from tallystick_node.core import limits
 from tallystick_node.core.erasures import EraseAgent
 from tallystick_node.core.payloads import PayloadRecord
-from tallystick_node.core.types import LogRecord
+from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.storage.checksums import check_sum, key_sum, row_sum
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
@@ -31,6 +31,8 @@ _IS_OWN: Final = "(agent = ?2 OR (agent >= ?3 AND agent < ?4))"
 _OWN: Final = f"namespace = ?1 AND {_IS_OWN}"
 _LOGS: Final = f"SELECT number FROM logs WHERE {_OWN}"  # noqa: S608
 _DELETED: Final = "SELECT time_unix_ms FROM deletions CROSS JOIN events USING (position) WHERE"
+_BY_ERASURE: Final = ("key GLOB 'receipt:*'", "key GLOB 'erased:*'")
+"""The keys of the deletions that an erasure made or found. Those of `DeleteAgents` look like the first kind too."""
 _RELEASED: Final = "refs = 0 AND namespace = ?1 AND touched_unix_ms > created_unix_ms"
 _REMOVALS: Final = (
     f"{_DELETED} {_OWN} UNION SELECT time_unix_ms FROM retention_events AS r"  # noqa: S608
@@ -134,6 +136,16 @@ class SqlErasureTables:
 
     def remove_expired_keys(self, now_unix_ms: int) -> None:
         self._sql.execute("DELETE FROM keys WHERE log = ? AND number <= ?", (_ERASED_KEYS, now_unix_ms))
+
+    def is_erased_since(self, target: Target, since_unix_ms: int) -> bool:
+        """Return whether an erased agent of this name was deleted after a time. It may exist again."""
+        query = f"{_DELETED} namespace = ? AND agent = ? AND time_unix_ms > ?"
+        return any(self._sql.row(f"{query} AND {key} LIMIT 1", (*target[:2], since_unix_ms)) for key in _BY_ERASURE)
+
+    def is_any_erased_since(self, since_unix_ms: int) -> bool:
+        """Return the same for any agent. It takes a scan of the deletions."""
+        query = f"{_DELETED} ({' OR '.join(_BY_ERASURE)}) AND time_unix_ms > ? ORDER BY position DESC LIMIT 1"
+        return self._sql.row(query, (since_unix_ms,)) is not None
 
     def unreferenced_payloads(self, namespace: str) -> int:
         """Count the payloads of a namespace that nothing refers to."""
