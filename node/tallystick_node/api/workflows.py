@@ -34,7 +34,7 @@ from tallystick_node.services.value_changes import ValueChanges
 from tallystick_node.services.workflow_changes import PROGRESS_S, WorkflowChanges
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.queries import StateQueries
-from tallystick_node.storage.state.workflows import RunFilter
+from tallystick_node.storage.state.run_listings import RunFilter
 from tallystick_node.versions import Since
 
 T = TypeVar("T")

@@ -132,7 +132,7 @@ async def test_held_runs_are_counted_for_their_agents(cluster, client):
 
 @simulated()
 async def test_each_figure_of_usage_counts_once_at_the_time_of_its_report(cluster, client, monkeypatch):
-    monkeypatch.setattr("tallystick_node.storage.state.workflows.USAGE_KEPT_MS", 60_000)
+    monkeypatch.setattr("tallystick_node.storage.state.run_output.USAGE_KEPT_MS", 60_000)
 
     async def used():
         request = workflow_pb2.GetUsageRequest(namespace=client.namespace, period_ms=60_000)

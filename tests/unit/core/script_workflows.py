@@ -14,7 +14,7 @@ from tallystick_node.core.types import Refusal
 from tallystick_node.core.workflows import conditions, inbox, runs, schedules
 from tallystick_node.core.workflows.records import RunStatus
 from tallystick_node.encoding.commands import decode_commands, encode_command
-from tallystick_node.storage.state.workflows import RunFilter
+from tallystick_node.storage.state.run_listings import RunFilter
 from tests.unit.storage.state.helpers import START_MS, apply_each, target
 
 VERBS = {"start", "claim", "cancel", "retry", "send", "schedule", "fire", "remove", "suspend", "end", "expire", "wake"}

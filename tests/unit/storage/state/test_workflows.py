@@ -26,7 +26,7 @@ from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
 from tallystick_node.storage.encryption.databases import encrypted_databases
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError
-from tallystick_node.storage.state import workflow_schema, workflows
+from tallystick_node.storage.state import run_listings, workflow_rows, workflow_schema
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.sql_schema import FORMAT
 from tallystick_node.storage.state.verify import verify
@@ -144,7 +144,7 @@ def test_the_format_changes_only_with_the_first_row(store):
     assert store.database._sql.format == workflow_schema.WORKFLOWS_FORMAT
     store.start("b", has_marks=True)
     assert store.database._sql.format == workflow_schema.INDEXED_FORMAT
-    assert [run.agent for run in store.rows.listed(workflows.RunFilter("demo", workflow="w"), 0, 9)[0]] == ["b", "a"]
+    assert [run.agent for run in store.rows.listed(run_listings.RunFilter("demo", workflow="w"), 0, 9)[0]] == ["b", "a"]
 
 
 @pytest.mark.slow(keep=1)
@@ -178,8 +178,8 @@ def test_a_copy_of_the_file_has_the_runs_and_is_encrypted_like_it(tmp_path, copy
 
 
 def test_checksums_do_not_depend_on_which_characters_python_knows(store, monkeypatch):
-    row_sum, texts = workflows.row_sum, []
-    monkeypatch.setattr(workflows, "row_sum", lambda *row: texts.append(repr(row)) or row_sum(*row))
+    row_sum, texts = workflow_rows.row_sum, []
+    monkeypatch.setattr(workflow_rows, "row_sum", lambda *row: texts.append(repr(row)) or row_sum(*row))
     run = store.start(run_id="é", actor="\U0001fae8")
     assert store.now(run).actor == "\U0001fae8" and texts and all(text.isascii() for text in texts)
 
@@ -569,8 +569,8 @@ def test_a_backlog_of_others_is_passed_once_and_is_not_read_for_a_listing(store,
             store.claim("", prefix=f"{count}y/")
         looks = [
             lambda: store.claim("", prefix=f"{count}y/"),
-            lambda: store.rows.listed(workflows.RunFilter("demo", prefix=f"{count}z/"), 0, 100),
-            lambda: store.rows.listed(workflows.RunFilter("demo", workflow=f"rare{count}"), 0, 100),
+            lambda: store.rows.listed(run_listings.RunFilter("demo", prefix=f"{count}z/"), 0, 100),
+            lambda: store.rows.listed(run_listings.RunFilter("demo", workflow=f"rare{count}"), 0, 100),
         ]
         return [instructions_of(store, look) for look in looks]
 
@@ -581,8 +581,8 @@ def test_a_backlog_of_others_is_passed_once_and_is_not_read_for_a_listing(store,
 @pytest.mark.slow
 @pytest.mark.parametrize("has_marks", [False, True], ids=["format 5", "format 6"])
 def test_claims_and_listings_find_what_a_scan_of_all_runs_finds(store, monkeypatch, has_marks):
-    monkeypatch.setattr(workflows, "_LISTING_REACHES", (2, 9))
-    monkeypatch.setattr(workflows, "_RUNS_KEPT", 20)
+    monkeypatch.setattr(run_listings, "_LISTING_REACHES", (2, 9))
+    monkeypatch.setattr(workflow_rows, "_RUNS_KEPT", 20)
     rng, started, prefixes = random.Random(1), [], ["", "x/", "y/", "y/1", "y/12"]
     for number in range(80):
         command = start(f"{rng.choice('xy')}/{rng.randrange(20)}", str(number), has_marks=has_marks)
@@ -597,7 +597,7 @@ def test_claims_and_listings_find_what_a_scan_of_all_runs_finds(store, monkeypat
             assert store.rows.ready(Work("demo", ["w"], prefix, ""), NOW, 2) == own[:2]
     times = [0, NOW + 2, NOW + 70], [0, NOW + 4]
     for parts in itertools.product(prefixes, ["", "y/1"], ["", "v"], [(), (RunStatus.DONE,)], *times):
-        wanted = workflows.RunFilter("demo", *parts)
+        wanted = run_listings.RunFilter("demo", *parts)
         found, below = store.rows.listed(wanted, 0, 3)
         while below:
             page, below = store.rows.listed(wanted, below, 3)

@@ -1,0 +1,90 @@
+"""Finds the runs and schedules that a worker can claim."""
+# ruff: noqa: S608 - the statements are made of constants
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tallystick_node.core.limits import RUN_RESERVED_MS
+from tallystick_node.core.workflows.records import Mark, RunRecord, Work
+from tallystick_node.storage.sqlite import MAX_INTEGER
+from tallystick_node.storage.state.due_rows import BEGUN_RUNS, DUE_SCHEDULES, QUEUED_RUNS, TIMED_RUNS, Timed
+from tallystick_node.storage.state.workflow_rows import WorkflowRows
+
+
+class DueWork(WorkflowRows):
+    """The part of `SqlWorkflowTables` that finds work."""
+
+    def ready(
+        self, work: Work, until_unix_ms: int, limit: int, now_unix_ms: int = 0, *, begun_first: bool = False
+    ) -> Sequence[RunRecord]:
+        queued, timed = self._runs_for(work, now_unix_ms)
+        due = self._due(queued, work, MAX_INTEGER, limit) + self._due(timed, work, until_unix_ms, limit)
+        begun: list[tuple[int, int]] = []
+        if begun_first and len(due) >= limit:  # Otherwise there is a place for each.
+            for kind, until in zip(BEGUN_RUNS, (MAX_INTEGER, until_unix_ms), strict=True):
+                begun += self._due(kind._replace(allowed=queued.allowed, value=queued.value), work, until, limit)
+        return [self._indexed(number) for _, number in list(dict.fromkeys(sorted(begun) + sorted(due)))[:limit]]
+
+    def first_due(self, work: Work, now_unix_ms: int, own_unix_ms: int = 0) -> tuple[int, int] | None:
+        """Return the time and the number of a run or schedule that a worker can claim, now or else next.
+
+        The time of a run without a timer is 0. A time after `now_unix_ms` may belong to an agent without the worker's
+        prefix, so it only says when to look again. Finding the worker's own could mean passing all sleeping runs.
+        `own_unix_ms` is the time of this node, by which reservations run out even if cluster time is unknown.
+        """
+        queued, timed = self._runs_for(work, own_unix_ms)
+        first = self._first_due(work, now_unix_ms, queued, timed)
+        if (
+            queued != QUEUED_RUNS
+            and not work.run
+            and (other := self._first_due(work, now_unix_ms, QUEUED_RUNS, TIMED_RUNS))
+        ):
+            again = max(other[0], own_unix_ms + RUN_RESERVED_MS // 10), other[1]  # It may be a reserved run.
+            return min(first or again, again)
+        return first
+
+    def has_queued(self, work: Work) -> bool:
+        """Return whether a run without a timer waits for such a worker."""
+        return bool(self._due(QUEUED_RUNS, work, MAX_INTEGER, 1))
+
+    def _runs_for(self, work: Work, now_unix_ms: int) -> list[Timed]:
+        """Select the queued and the timed runs that a worker may take."""
+        reserved = f"SELECT 1 FROM run_waits WHERE kind = {Mark.RESERVED}"
+        if work.run:
+            which, value = "number = ?1", work.run
+        elif not work.agent and self._number(f"{reserved} AND namespace = ? LIMIT 1", work.namespace):
+            which = f"(ready_unix_ms <= ?1 OR NOT EXISTS ({reserved} AND run = number))"
+            value = now_unix_ms - RUN_RESERVED_MS
+        else:
+            return [QUEUED_RUNS, TIMED_RUNS]
+        return [each._replace(allowed=which, value=value) for each in (QUEUED_RUNS, TIMED_RUNS)]
+
+    def _first_due(self, work: Work, now_unix_ms: int, queued: Timed, timed: Timed) -> tuple[int, int] | None:
+        for _, number in self._due(queued, work, MAX_INTEGER, 1):
+            return 0, number
+        kinds = [timed] if work.run else [timed, DUE_SCHEDULES]
+        if work.agent or not work.prefix:
+            return min([each for kind in kinds for each in self._due(kind, work, MAX_INTEGER, 1)], default=None)
+        if due := [each for kind in kinds for each in self._due(kind, work, now_unix_ms, 1)]:
+            return min(due)
+        later = [
+            row
+            for time, which, by_time, _, allowed, value in (kinds if self.exist else ())
+            for workflow in work.workflows
+            for row in self._sql.rows(
+                f"SELECT {time}, number FROM {by_time} WHERE namespace = ?2 AND workflow = ?3 AND {time} > +?4"
+                f" AND {which} AND {allowed} ORDER BY {time} LIMIT 1",
+                (value, work.namespace, workflow, now_unix_ms),
+            )
+        ]
+        return min([(time, number) for time, number in later], default=None)
+
+    def _due(self, kind: Timed, work: Work, until_unix_ms: int, limit: int) -> list[tuple[int, int]]:
+        """Return the times and numbers of the first rows that a worker can take until a time."""
+        if not (self.exist and limit):
+            return []
+        found, agents = list[tuple[int, int]](), work._replace(workflows=())
+        for workflow in dict.fromkeys(work.workflows):
+            found += self._repeated(self._due_rows.first, kind, agents, workflow, until_unix_ms, limit)
+        return sorted(found)[:limit]
