@@ -770,7 +770,8 @@ class Client:
     async def resume_runs(self) -> bool:
         """Let the runs and schedules of a restored store start again, in all namespaces. Return whether they were held.
 
-        A restore holds them back, since they may have finished after the backup was taken.
+        A restore holds them back, since they may have finished after the backup was taken. First cancel the runs in
+        which a model may have led to an effect since then: it is asked again, so their effect keys may differ.
         """
         return await self._workflows.resume()
 

@@ -318,7 +318,8 @@ def resume(connection: Connection) -> None:
     """Let the runs and schedules of a restored store start again.
 
     After a restore, the runs and schedules of all namespaces are on hold, because a run may have finished after the
-    backup was taken. Cancel the runs that must not happen again, and then use this command.
+    backup was taken. Cancel the runs that must not happen again, and then use this command. Effect keys don't protect
+    the calls that a model has chosen since the backup, because the model is asked again.
     """
     asyncio.run(_resume(connection))
 
