@@ -10,7 +10,7 @@ from tests.integrations import durable_scenario
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.simulated.workflows.harness import has_status, killed_afterwards
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.test_deploys import is_held, think
 from tests.wait import until
 
 
@@ -40,6 +40,28 @@ def suggested_call(held):
 
 class DeployedQuestions:
     """Further tests for `LoopChecks`, whose `say` also takes the agent's name."""
+
+    def test_an_approval_does_not_serve_a_turn_to_which_a_changed_step_gives_another_input(self):
+        SCRIPTS["return"] = SCRIPTS["return another"] = [[("refund", 5)]]
+
+        async def turn(prompt):
+            await self.say(await think(prompt))
+
+        async def scenario(cluster, client):
+            deploy(partial(turn, "return"))
+            async with client.worker(replayed):
+                await has_status(run := await client.agent("ann").start(replayed), "waiting")
+                deploy(partial(turn, "return another"))
+                assert not (await client.check_runs(replayed))[0].is_safe
+                await answer_all(cluster, client, value=True)
+                assert "another input" in (await is_held(run)).detail
+                assert not world.bank
+                await run.resolve("keep")
+                await client.agent("ann").send("go on")
+                await run.result(timeout_s=60)
+            assert list(world.bank.values()) == [-5]
+
+        simulate(scenario)
 
     @pytest.mark.parametrize(
         ("change", "decision", "approves", "calls"),

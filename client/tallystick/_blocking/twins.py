@@ -712,7 +712,8 @@ class SyncClient:
     def resume_runs(self) -> bool:
         """Let the runs and schedules of a restored store start again, in all namespaces. Return whether they were held.
 
-        A restore holds them back, since they may have finished after the backup was taken.
+        A restore holds them back, since they may have finished after the backup was taken. First cancel the runs in
+        which a model may have led to an effect since then: it is asked again, so their effect keys may differ.
         """
         return self._portal.run(self._inner.resume_runs())
 
@@ -1481,6 +1482,9 @@ class SyncAgent:
 
         The agent must be the only writer of its log, or hold its lease. Concurrent writes are found when it is online
         again, and `Outbox.reconcile` then decides what happens to the offline ones.
+
+        In a workflow, an outbox isn't safe even in a step, because a crash repeats the step and its entries. Return the
+        data from the step, and write them with `append`.
 
         Args:
             path: the outbox file, which outlives the process. Use one for each log, in one process at a time.

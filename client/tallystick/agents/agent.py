@@ -742,6 +742,9 @@ class Agent:
         The agent must be the only writer of its log, or hold its lease. Concurrent writes are found when it is online
         again, and `Outbox.reconcile` then decides what happens to the offline ones.
 
+        In a workflow, an outbox isn't safe even in a step, because a crash repeats the step and its entries. Return the
+        data from the step, and write them with `append`.
+
         Args:
             path: the outbox file, which outlives the process. Use one for each log, in one process at a time.
             patience_s: how long an append waits for a majority before the agent goes offline.

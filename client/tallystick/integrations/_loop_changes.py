@@ -16,8 +16,8 @@ from tallystick.runs.candidates import APPROVAL, CANDIDATES, is_of_program
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import STEP_LABELS, call_digest, call_name
-from tallystick.runs.notes import KEPT, PASSED
-from tallystick.runs.replay import outer_of
+from tallystick.runs.notes import BEGUN, KEPT, PASSED
+from tallystick.runs.replay import Call, outer_of
 from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.runs.step_function import StepCall
 from tallystick.runs.stored_calls import StoredCall
@@ -133,6 +133,40 @@ async def check_replaced_steps(scope: Scope, name: str, *, has_key: bool) -> Non
             metadata={"loop": name},
         )
     note_passed(scope, steps)
+
+
+async def check_input(name: str, call: Call) -> None:
+    """Hold the run or warn if the replay has passed over a step, and then gives a stored turn another input.
+
+    The turn's stored calls would answer the earlier input. Without such a step, the program has only reworded it.
+    """
+    scope = call.caller.scope
+    replay, execution, key = scope.run.replay, execution_of(scope), digest_of(["other input", call.name])
+    turn, divergence = replay.stored.get(call.name), replay.divergence
+    if turn is None or call.is_kept or replay.notes.get(BEGUN, key) or (execution and execution.cancellation.is_wanted):
+        return
+    if not replay.stored.may_have_unasked_before(scope, turn.seq):
+        return
+    with scope.order.looking():
+        if (await replay.origins.at(turn.seq)).loop_input in ("", Origin.of(call.cause).loop_input):
+            return
+
+    async def passed_steps() -> list[StoredCall]:
+        steps = (each for each in await _unasked_steps(scope) if each.seq < turn.seq)
+        return [each for each in steps if not (each.origin.is_skippable or may_have_handled_error(scope, each))]
+
+    if not ((passed := await passed_steps()) and (passed := await divergence.after_other_tasks(passed, passed_steps))):
+        return
+    problem = (
+        f"it has passed over its stored call of {passed[-1].label}, and gives agent {name!r} another input than "
+        "before. The agent's stored replies, tool calls and approvals belong to the earlier input"
+    )
+    call.has_other_input = True
+    if divergence.decide and (decision := await divergence.decide(call, [turn], problem)):
+        replay.notes.add(BEGUN, key, {"names": replay.notes.drop([decision.hold])})
+    else:
+        replay.notes.warn(f"a run goes another way in its replay: {problem}, and the run uses them", key)
+    await replay.notes.write()
 
 
 def note_passed(scope: Scope, steps: list[StoredCall], *, are_due: bool = False) -> None:

@@ -37,6 +37,7 @@ from tallystick.integrations._loop_changes import (
     ToolCalls,
     call_checked,
     check_before_approval,
+    check_input,
     check_replaced_steps,
 )
 from tallystick.integrations._loop_defaults import ApprovedCall, Schema, schema_text
@@ -45,7 +46,7 @@ from tallystick.integrations._loop_races import check_race, take_count
 from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.integrations._ported_loops import PortCheck
 from tallystick.integrations._uncounted_calls import note_durable_loop, setting, watching_calls
-from tallystick.runs.candidates import APPROVAL
+from tallystick.runs.candidates import APPROVAL, is_of_program
 from tallystick.runs.contestants import Contestant, contestants_in, contestants_of
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS, OWN_COUNTS
 from tallystick.runs.dry_runs import is_dry_run
@@ -260,7 +261,8 @@ class Loop:
         """
         outer, cut = _scope(), asyncio.Event()
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
-        if not (self._labels or self.has_begun(label, place)):
+        is_first = not self._labels
+        if is_first and not self.has_begun(label, place):
             await check_replaced_steps(outer, self.name, has_key=bool(cast("list[JSON]", self.id)[1]))
         if self.port_check and (is_tool or is_effect):
             await self.port_check.before_effect(label, is_stored=self.has_begun(label, place))
@@ -312,6 +314,7 @@ class Loop:
             tool_input=model_output_digest(arguments),
             only_asks=only_asks,
             on_admitted=note_unsaved,
+            on_replayed=partial(check_input, self.name) if is_first else None,
             may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
         )
         async with end.calling(label, call_digest(label, outer.inside, {"loop": self.id, "place": place})) as name:
@@ -591,16 +594,19 @@ def open_loop(
     kind = kind or name
     digest = digest_of(["loop", kind, key])
 
-    def refusal(problem: str) -> Invalid:
+    def refusal(problem: str, advice: str = "Give") -> Invalid:
         return Invalid(
             f"agent {name!r} is run {problem}, so a replay could swap its results. "
-            f"Give each of its runs a different key, with {how}",
+            f"{advice} each of its runs a different key, with {how}",
             metadata={"field": "key", "loop": name},
         )
 
     def check_order(topic: str, details: object = None) -> None:
         if series and count and series.has_moved(scope, count, topic, digest_of([topic, repr(prompt), repr(details)])):
-            raise refusal("in another order than before (a run that is already stored must stay without a key)")
+            changed = scope.run.replay.divergence.first_new
+            since = f" (the replay's first new call was {changed})" if is_of_program(scope, changed) else ""
+            advice = "Deploy the earlier code and retry this run. In a workflow with a new name, give"
+            raise refusal(f"in another order than before{since}", advice)
 
     if (overlaps := (scope, digest) in _open_loops) or (scope.asked_done and not key):
         raise refusal("twice at the same time" if overlaps else "after a call of done()")

@@ -65,6 +65,11 @@ class Origin:
         return self.outer.split(",") if self.outer else []
 
     @property
+    def loop_input(self) -> str:
+        """The digest of the input of the framework's loop that made the call, or ""."""
+        return self.identity.partition("/")[2]
+
+    @property
     def items(self) -> list[str]:
         """The shortened digests of all steps for which `done()` had said no."""
         steps = [self.made_for[:ITEM_CHARS], *(each.partition(":")[2] for each in self.within.split(","))]
@@ -105,7 +110,7 @@ class Origin:
 
     def is_of_other_turn(self, identity: str) -> bool:
         """Return whether this call was made in a loop with both another key and another input."""
-        own, other = self.identity.partition("/")[2], identity.partition("/")[2]
+        own, other = self.loop_input, identity.partition("/")[2]
         return bool(own and other) and own != other and not self.has_identity(identity)
 
     def has_other_tool_input(self, tool_input: str) -> bool:

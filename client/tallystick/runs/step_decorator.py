@@ -99,6 +99,8 @@ def step(
     gets the agent's state, as a dict or as the model of its annotation, and the changes that the step makes to it are
     stored atomically with the result.
 
+    If you forget to `await` an async step, the call counts as true in an `if`. A type checker finds that mistake.
+
     Args:
         name: A permanent name for the step, so that it still finds its results after you rename the function.
         once_per: The parameters that identify an effect which must happen only once in the agent's life, across all of

@@ -185,6 +185,11 @@ class StoredCalls:
             self._asked[label] += 1
         return asked < len(calls)
 
+    def may_have_unasked_before(self, scope: Scope, seq: int) -> bool:
+        """Return False if the code has asked for all calls that earlier executions began before a seq."""
+        labels = (label for label in self._earlier if self.may_have_unasked(scope.chain[0], label))
+        return any(self._earlier[label][self._asked[label]].seq < seq for label in labels)
+
     def with_label(self, label: str) -> list[StoredCall]:
         """Return the calls of earlier executions that have a label, in the order in which they began."""
         return self._earlier.get(stored_label(label), [])

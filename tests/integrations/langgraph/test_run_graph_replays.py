@@ -25,6 +25,7 @@ from tests.integrations.langgraph.test_run_graph import (
 )
 from tests.integrations.loop_checks import ENDINGS, check_blocking_tool, execute
 from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.test_deploys import is_held, think
 from tests.wait import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -404,5 +405,26 @@ def test_erasing_an_agent_erases_its_threads_and_no_others(name, is_deleted):
         again = await names()
         await client.agent(name).erase(idempotency_key="once")
         assert await names() == again
+
+    simulate(scenario)
+
+
+def test_a_changed_step_that_gives_a_stored_turn_another_input_holds_the_run():
+    async def review():
+        return interrupt("Go on?")
+
+    @tallystick.workflow(name="after-a-step", strict=True)
+    async def after_step(agent):
+        text = await think("new" if world.begun["deploy"] else "old")
+        return await run_graph(agent, sequence(review), {"log": [text]})
+
+    async def scenario(_cluster, client):
+        async with client.worker(after_step):
+            await has_status(run := await client.agent("ann").start(after_step), "waiting")
+            count("deploy")
+            await answer_next(client, run, "yes")
+            assert "another input" in (await is_held(run)).detail
+            await run.resolve("keep")
+            assert await run.result(timeout_s=60) == {"log": ["old", "yes"]}
 
     simulate(scenario)

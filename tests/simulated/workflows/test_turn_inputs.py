@@ -1,0 +1,125 @@
+"""A deploy changes a step whose result is the input of a stored turn of a framework's agent."""
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
+from tallystick.workflows.hold import HOLD_S
+from tests.simulated.workflows.harness import has_status, simulated
+from tests.simulated.workflows.test_deploys import (
+    _first_version,  # noqa: F401 - a fixture
+    before_deploy,
+    code,
+    deployed,
+    is_held,
+    think,
+)
+
+pytestmark = pytest.mark.slow
+
+
+async def turn(text, key=None):
+    async def reply():
+        return f"about {text}"
+
+    with open_loop("bot", key, prompt=text) as loop:
+        return await loop.call("model/bot", 1, reply, ONE_ATTEMPT)
+
+
+async def after_step(_agent):
+    return await turn(await think(code.prompt))
+
+
+@simulated()
+async def test_a_strict_run_is_held_until_a_person_keeps_the_turn(cluster, client):
+    run = await before_deploy(client, after_step)
+    [check] = await client.check_runs(deployed)
+    assert "may get another input" in check.problem
+    async with client.worker(deployed, strict=True):
+        held = await is_held(run)
+        assert "think, and gives agent 'bot' another input" in held.detail
+        with pytest.raises(tallystick.Invalid, match="can't be repeated"):
+            await run.resolve("repeat")
+        await cluster.sleep(HOLD_S + 10)  # In this replay, the changed step is no longer new.
+        assert (await is_held(run)).hold == held.hold
+        assert "would be held" in (await client.check_runs(deployed, strict=True))[0].problem
+        await run.resolve("keep")
+        assert await run.result(timeout_s=60) == "about old"
+    assert not (await run.info()).warnings
+
+
+@simulated()
+async def test_a_decision_lasts_for_later_replays(cluster, client):
+    async def body(agent):
+        reply = await after_step(agent)
+        await agent.receive()
+        return reply
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        await run.resolve("keep")
+        await cluster.sleep(30)
+        await has_status(run, "waiting")
+        await client.agent("a").send("go on")
+        assert await run.result(timeout_s=60) == "about old"
+
+
+@pytest.mark.parametrize("way_out", ["earlier code", "cancel"])
+@simulated()
+async def test_the_hold_ends_without_a_decision(cluster, client, way_out):
+    run = await before_deploy(client, after_step)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        if way_out == "cancel":
+            await run.cancel()
+            await has_status(run, "cancelled")
+        else:
+            code.prompt = "old"
+            assert await run.result(timeout_s=HOLD_S + 60) == "about old"
+
+
+@simulated()
+async def test_another_run_warns(cluster, client):
+    run = await before_deploy(client, after_step)
+    async with client.worker(deployed):
+        await run.result(timeout_s=60)
+    [warning] = (await run.info()).warnings
+    assert "another input" in warning
+
+
+async def reworded(_agent):
+    return await turn(f"{code.prompt}: {await think('order')}")
+
+
+async def same_result(_agent):
+    return await turn(bool(await think(code.prompt)))
+
+
+async def before_step(_agent):
+    reply = await turn(code.prompt)
+    await think(code.prompt)
+    return reply
+
+
+async def beside_slow_task(_agent):
+    async def slow():
+        await asyncio.sleep(0 if code.prompt == "old" else 0.5)
+        await think("order")
+
+    async def quick():
+        await asyncio.sleep(0.1)
+        return await turn(code.prompt)
+
+    return (await asyncio.gather(slow(), quick()))[1]
+
+
+@pytest.mark.parametrize("body", [reworded, same_result, before_step, beside_slow_task])
+@simulated()
+async def test_other_changes_keep_the_turn(cluster, client, body):
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        assert await run.result(timeout_s=60) in ("about old", "about old: order", "about True")
+    assert not (await run.info()).warnings
