@@ -11,7 +11,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -180,7 +179,7 @@ class Outbox:
             if self._entries.is_closed:
                 raise Unavailable("the outbox is closed", reason=Reason.STOPPING)
             observed = mutations[0].observed or self._log.observed()
-            first = replace(mutations[0], id=secrets.token_bytes(16), observed=observed)
+            first = replace(mutations[0], id=self._new_id(), observed=observed)
             made = tuple(self._log.stamped((first, *mutations[1:])))
             try:
                 number = await run_uncancelled(self._add(made))
@@ -249,8 +248,12 @@ class Outbox:
             gone = [entry.number for entry in self.refused if not numbers or entry.number in numbers]
             await run_uncancelled(self._entries.remove(gone))
 
+    def _new_id(self) -> bytes:
+        """Return 16 random bytes. They come from the environment, so that a simulation derives them from its seed."""
+        return bytes.fromhex(self._log.runtime.new_key())
+
     async def _open(self) -> None:
-        has_base, self._chosen_offline, report = await self._entries.open()
+        has_base, self._chosen_offline, report = await self._entries.open(self._new_id())
         self._last_report = report_from(report)
         if not has_base or not (self._entries.round.queued or self._chosen_offline):
             is_loaded = await self._load_committed_state(must=not (has_base or self._assume_new))

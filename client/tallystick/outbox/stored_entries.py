@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -35,8 +34,6 @@ KEPT_BYTES: Final = 64 * 1024
 
 KEPT_ENTRIES: Final = 10_000
 """Maximum number of committed entries in the file, since small ones beside a large state would become many."""
-
-_ID_BYTES: Final = 16
 
 
 class Opened(NamedTuple):
@@ -83,10 +80,10 @@ class StoredEntries:
             raise Undecided("the outbox was closed during this call; its file has the unsent entries")
         return asyncio.get_running_loop().run_in_executor(self._thread, work)
 
-    async def open(self) -> Opened:
-        """Open the file and load the entries."""
+    async def open(self, new_id: bytes) -> Opened:
+        """Open the file and load the entries. A new file gets `new_id`."""
         file = self.file
-        self.id = await self.run(lambda: file.open(secrets.token_bytes(_ID_BYTES)))
+        self.id = await self.run(lambda: file.open(new_id))
         has_base = await self._load()
         self.may_be_restored = bool(self.round.queued)
         return Opened(has_base, *await self.run(lambda: (file.is_offline(), file.report())))
