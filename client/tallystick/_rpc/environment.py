@@ -54,6 +54,9 @@ class Environment(Protocol):
     def process(self) -> tuple[str, int]:
         """Return the name of the host and the id of the process."""
 
+    def stored_path(self, path: str) -> str:
+        """Return how a stored error names the source file at this path."""
+
     def new_key(self) -> str:
         """Return a new idempotency key with 128 random bits."""
 
@@ -93,6 +96,10 @@ class SystemEnvironment:
     def process(self) -> tuple[str, int]:
         """Return the name of this host and the id of this process."""
         return socket.gethostname(), os.getpid()
+
+    def stored_path(self, path: str) -> str:
+        """Return the whole path."""
+        return path
 
     def new_key(self) -> str:
         """Return a new random key."""

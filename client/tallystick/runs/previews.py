@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import traceback
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -31,6 +31,7 @@ _CREDENTIAL: Final = re.compile(
 )
 """Where HTTP clients and database drivers quote credentials in their errors. The one group that matches is kept."""
 _SEARCHED_CHARS: Final = 20 * PREVIEW_CHARS
+_PLACE: Final = re.compile(r"^(\w+ at )(.+?)(?=:\d)")
 _PACKAGE: Final = str(Path(__file__).parents[1]) + os.sep
 _LIBRARY: Final = re.compile(f"(site|dist)-packages|^<frozen|^{re.escape(str(Path(traceback.__file__).parent))}")
 
@@ -63,6 +64,11 @@ def error_line(error: BaseException, guard: Guard | None, raised: BaseException 
     text = _KNOWN_KINDS.text(text if guard is None else guard.redaction.text(text))
     text = _CREDENTIAL.sub(r"\1\2\3\4***", text[:_SEARCHED_CHARS])
     return one_line(f"{type(error).__name__}{place}: {_cut(text, PREVIEW_CHARS)}".removesuffix(": "))
+
+
+def with_stored_path(line: str, stored_path: Callable[[str], str]) -> str:
+    """Return a line that begins with `CLASS at FILE:LINE` as it is stored. See `Environment.stored_path`."""
+    return _PLACE.sub(lambda found: found[1] + stored_path(found[2]), line)
 
 
 def _cut(text: str, chars: int) -> str:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from typing import Final
 
 from tallystick._model.digests import digest_of
@@ -24,6 +25,7 @@ from tallystick.runs.identity import LIMIT
 from tallystick.runs.limit_block import ADDED
 from tallystick.runs.log import StoredStep
 from tallystick.runs.notes import DIVERGED
+from tallystick.runs.previews import with_stored_path
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
 from tallystick.workflows.cancellation import Cancellation
@@ -39,11 +41,18 @@ logger.addFilter(lambda _record: not is_dry_run())
 
 
 class CancelledReplay:
-    """Checks the new calls of a replay whose run is cancelled. `scope` is that of its code."""
+    """Checks the new calls of a replay whose run is cancelled.
 
-    def __init__(self, scope: Scope, cancellation: Cancellation, hold: Hold) -> None:
+    Args:
+        scope: that of its code.
+        stored_path: names the file of an error in a hold or a warning; by default with its whole path.
+    """
+
+    def __init__(
+        self, scope: Scope, cancellation: Cancellation, hold: Hold, stored_path: Callable[[str], str] = str
+    ) -> None:
         self._scope, self._replay, self._cancellation, self._hold = scope, scope.run.replay, cancellation, hold
-        self._progress = cancellation.progress
+        self._progress, self._stored_path = cancellation.progress, stored_path
         self._errors = NewErrors(scope, self._progress)
 
     @property
@@ -96,6 +105,7 @@ class CancelledReplay:
     def warn_of_error(self, cancel: BaseException | None = None) -> None:
         """Give the run a warning if its cancel stops the handling of a new error."""
         if (error := self._errors.behind(cancel)) and not self._replay.notes.get(DIVERGED, _WARNING_KEY):
+            error = with_stored_path(error, self._stored_path)
             warning = (
                 f"the replay of a cancelled run of agent {self._scope.run.agent[1]} has raised {error}. The cancel has "
                 "stopped a call in its `except` or `finally` block, so check whether a cleanup was skipped"
@@ -111,7 +121,7 @@ class CancelledReplay:
 
     def _error_at(self, call: Call) -> str:
         """After a new call, an error may be the result of that call rather than of changed code."""
-        return self._errors.at(call) if self._cancellation.is_replaying else ""
+        return with_stored_path(self._errors.at(call), self._stored_path) if self._cancellation.is_replaying else ""
 
     def _is_before_last_call(self, call: Call) -> bool:
         """Return whether the run has been further than a new call, and so has not made that call on its way."""

@@ -15,6 +15,7 @@ from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undec
 from tallystick.runs.candidates import is_of_program
 from tallystick.runs.contestants import contestants_of
 from tallystick.runs.identity import LIMIT
+from tallystick.runs.previews import with_stored_path
 from tallystick.runs.races import FIRST
 from tallystick.runs.replay import Call
 from tallystick.runs.retry import exit_as_error, mark_ordinary
@@ -177,6 +178,7 @@ class WorkflowControl:
     async def pause(self, call: Call, failed: int, error: str, pause_s: float) -> None:
         if cancel := self._end_attempt(call):
             raise cancel
+        error = with_stored_path(error, self._store.calls.runtime.stored_path)
         await self._delays.store_pause(call, failed, error, pause_s)
         await self._wait_for_attempt(call, pause_s)
 

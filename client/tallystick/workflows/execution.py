@@ -11,7 +11,6 @@ import functools
 import hashlib
 import inspect
 import logging
-import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
@@ -52,7 +51,7 @@ from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.delays import Delays
 from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.hold import Hold
-from tallystick.workflows.new_errors import own_frames
+from tallystick.workflows.new_errors import stored_traceback
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.overwrites import Overwrites
 from tallystick.workflows.saves import Saves
@@ -184,7 +183,8 @@ class Execution:
             stored, self.store, self._step_output, self._delays, *parts, self.waits.cuts
         )
         self._hold = Hold(self.run, stored, self._people, self.waits, *parts[1:], is_strict=self.is_strict)
-        self._cancelled_replay = CancelledReplay(self._scope, self.cancellation, self._hold)
+        stored_path = self._calls.runtime.stored_path
+        self._cancelled_replay = CancelledReplay(self._scope, self.cancellation, self._hold, stored_path)
         self._replay.control = self.control
         self._replay.divergence.decide, self._replay.divergence.is_busy = self._hold.decide, self._code.may_continue
         if test:
@@ -444,7 +444,7 @@ class Execution:
         forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)
         children = {} if isinstance(error, GiveUp) else await self.children.that_ended(failures)
         await self._replay.notes.write()
-        raised, own = error, own_frames(error)
+        raised, frames = error, stored_traceback(error, self._calls.runtime.stored_path)
         if isinstance(error, GiveUp):
             error, self._has_given_up = error.error, True
         if not isinstance(error, Exception):
@@ -459,7 +459,7 @@ class Execution:
             "forget": list(forget),
             **({"cleanup": effect} if effect else {}),
             **children,
-            "traceback": "".join(traceback.format_list(own)),
+            "traceback": frames,
         }
 
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:

@@ -7,9 +7,12 @@ the run has also noted its suspension.
 
 from __future__ import annotations
 
-import re
+import concurrent.futures
+import os
 import sys
 import traceback
+from collections.abc import Callable
+from pathlib import Path
 from typing import Final
 
 from tallystick._model.digests import digest_of
@@ -21,8 +24,11 @@ from tallystick.runs.scope import Scope
 from tallystick.workflows.progress import Progress
 from tallystick.workflows.waits import WAITS
 
-_NOT_THE_WORKFLOWS: Final = re.compile("/tallystick/|/concurrent/futures/")
-"""Files that a traceback leaves out. The error of a blocking call passes through a future."""
+_NOT_THE_WORKFLOWS: Final = (
+    f"{Path(__file__).parents[1]}{os.sep}",
+    f"{Path(concurrent.futures.__file__).parent}{os.sep}",
+)
+"""Folders that a traceback leaves out. The error of a blocking call passes through a future."""
 
 
 class NewErrors:
@@ -65,7 +71,15 @@ def note_if_in_handler(call: Call) -> None:
 def own_frames(error: BaseException) -> list[traceback.FrameSummary]:
     """Return the part of an error's traceback that is in the workflow's code."""
     frames = traceback.extract_tb(error.__traceback__)
-    return [frame for frame in frames if not _NOT_THE_WORKFLOWS.search(frame.filename.replace("\\", "/"))]
+    return [frame for frame in frames if not frame.filename.startswith(_NOT_THE_WORKFLOWS)]
+
+
+def stored_traceback(error: BaseException, stored_path: Callable[[str], str]) -> str:
+    """Return the same part as text. See `Environment.stored_path`."""
+    frames = own_frames(error)
+    for frame in frames:
+        frame.filename = stored_path(frame.filename)  # Its line of code has been read already.
+    return "".join(traceback.format_list(frames))
 
 
 def described(error: BaseException, *, explains: bool = False) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Collection, Iterable, Sequence
+from pathlib import PurePath
 from typing import TYPE_CHECKING, Final, cast
 
 import grpc
@@ -249,6 +250,9 @@ class SimEnvironment:
 
     def process(self) -> tuple[str, int]:
         return "sim", 1  # The real ones would change the sizes of messages, and so the trace.
+
+    def stored_path(self, path: str) -> str:
+        return PurePath(path).name  # Otherwise the sizes of messages would depend on the folder of the code.
 
     def new_key(self) -> str:
         return self.rng.randbytes(16).hex()
