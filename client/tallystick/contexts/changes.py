@@ -78,7 +78,7 @@ class Lagged:
 def differences(old: JSON, new: JSON, path: str = "") -> Iterator[Change]:
     """Iterate over the changes between two JSON values: by key in objects, anything else as a whole."""
     if isinstance(old, dict) and isinstance(new, dict):
-        for key in old.keys() | new.keys():
+        for key in sorted(old.keys() | new.keys()):
             here = path + pointer(key)
             if key not in new:
                 yield Change(here, ChangeKind.DELETE, old=old[key])
@@ -95,7 +95,7 @@ def plain(value: object) -> JSON:
     if isinstance(value, float):
         return int(value) if value.is_integer() and abs(value) < 2**53 else value
     if isinstance(value, dict | pycrdt.Map):  # not by `to_py`, which raises at XML inside
-        return {str(key): plain(item) for key, item in value.items()}
+        return {str(key): plain(item) for key, item in sorted(value.items())}  # pycrdt's order is random
     if isinstance(value, list | tuple | pycrdt.Array):
         return [plain(item) for item in value]
     if isinstance(value, bytes | bytearray):

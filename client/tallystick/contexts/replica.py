@@ -244,7 +244,8 @@ class Replica:
 
     def to_json(self) -> dict[str, JSON]:
         """Return the content of the roots whose types are known, as pycrdt reads it."""
-        return {name: content_of(self.doc, name, root) for name, root in self.doc.typed.items() if name != RESERVED}
+        roots = sorted(self.doc.typed.items())  # pycrdt's order is random
+        return {name: content_of(self.doc, name, root) for name, root in roots if name != RESERVED}
 
     def close(self) -> None:
         """Unsubscribe from the document, since pycrdt would keep it alive otherwise."""

@@ -102,7 +102,7 @@ def _check_keys(document: JsonObject) -> None:
     if isinstance(roots, dict):
         parts += [(f"root {name!r}: ", root, _ROOT_KEYS) for name, root in roots.items() if isinstance(root, dict)]
     for where, part, known in parts:
-        for key in part.keys() - known:
+        for key in sorted(part.keys() - known):
             near = difflib.get_close_matches(key.lower(), known, n=1)
             if near:
                 raise _invalid(f"{where}{key!r} is not a key; did you mean {near[0]!r}?")

@@ -139,7 +139,7 @@ class TextView(View[TextRoot]):
         found = []
         for part, attributes in self._root().diff():
             if isinstance(part, str):
-                found.append((part, {name: read_value(value) for name, value in (attributes or {}).items()}))
+                found.append((part, {name: read_value(value) for name, value in sorted((attributes or {}).items())}))
         return found
 
     def _replace(self, root: TextRoot, start: int, stop: int, text: str, *, is_ascii: bool) -> None:

@@ -95,7 +95,7 @@ def read_value(raw: object) -> Value:
     if isinstance(raw, bytearray | memoryview):
         return bytes(raw)
     if isinstance(raw, dict | pycrdt.Map):  # not by `to_py`, which raises at XML inside
-        return {str(key): read_value(item) for key, item in raw.items()}
+        return {str(key): read_value(item) for key, item in sorted(raw.items())}  # pycrdt's order is random
     if isinstance(raw, list | tuple | pycrdt.Array):
         return [read_value(item) for item in raw]
     if isinstance(raw, pycrdt.Doc):

@@ -159,7 +159,7 @@ def roots_of(crdt: Crdt) -> dict[str, Root]:
     with crdt.doc.transaction():
         names = set(crdt.doc.keys())
         kinds = _kinds(crdt) if RESERVED_ROOT in names else {}
-        found = {name: root_of(crdt, name, kinds.get(name, "")) for name in names | set(kinds)}
+        found = {name: root_of(crdt, name, kinds.get(name, "")) for name in sorted(names | set(kinds))}
         return {name: root for name, root in found.items() if root is not None}
 
 
@@ -206,7 +206,7 @@ def _plain(value: object, lists: ListReadability | None, *, is_root: bool = True
     if isinstance(value, Doc):
         return {"guid": value.guid}
     if isinstance(value, dict):
-        return {str(key): _plain(item, lists) for key, item in value.items()}
+        return {str(key): _plain(item, lists) for key, item in sorted(value.items())}  # pycrdt's order is random
     if isinstance(value, (list, tuple)):
         return [_plain(item, lists) for item in value]
     if isinstance(value, (bytes, bytearray)):

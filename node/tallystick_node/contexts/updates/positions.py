@@ -149,7 +149,7 @@ class ElementPositions:
         self._pairs.add(update, known)
 
     def _check_clashes(self, before: set[str]) -> None:
-        for name in self._clashes - before:
+        for name in sorted(self._clashes - before):
             raise Invalid(f"the root {name!r} would be both a list and a text", reason=Reason.TYPE_CLASH)
 
     def _take_back(self, added: list[Struct], known: StateVector, places: int) -> None:
