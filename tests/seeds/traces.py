@@ -41,7 +41,8 @@ def trace_hash(tree: Path, seed: int) -> str:
     """Run a seed with the code of a tree, and return the hash of its trace."""
     paths = os.pathsep.join(str(tree / folder) for folder in ("client", "node"))
     command = [sys.executable, "-m", "tests.seeds", str(seed), "--no-shrink"]
-    environment = {**os.environ, "PYTHONPATH": paths, "PYTHONHASHSEED": "0"}  # Some traces depend on the hashes.
+    # No trace should depend on the hashes, but that of an older revision may.
+    environment = {**os.environ, "PYTHONPATH": paths, "PYTHONHASHSEED": "0"}
     done = subprocess.run(command, cwd=tree, env=environment, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise click.ClickException(f"seed {seed} fails in {tree}:\n{done.stdout}{done.stderr}")

@@ -13,7 +13,16 @@
 
 A seed always produces the same run: `trace_hash` is equal across processes and machines, provided that the test reads
 time only from the event loop and randomness only from `cluster.rng`. Python's garbage collector is disabled meanwhile,
-because its timing does not depend on the seed.
+because its timing does not depend on the seed. Errors that workflows store name their files without the folder, because
+the sizes of messages would otherwise depend on where the code is. The promise has these limits:
+
+- The versions of Python, SQLite and the libraries must be the same. Stored calls have a checksum of their bytecode, and
+  SQLite's pages decide what a power cut leaves and what a flipped bit hits.
+- The times and sizes of messages repeat, but not all of their bytes. The ids of data folders and the salts of journals
+  are random, and so is the order in which protobuf and pycrdt encode maps. A bit that is flipped in such bytes may have
+  another effect in each run.
+- Keys and nonces of encryption, and new access tokens, never come from the seed. If they end up in a node's database,
+  a power cut or a flipped bit may have another effect in each run.
 
 No process or thread is started, and the temporary folder is removed at the end.
 """
