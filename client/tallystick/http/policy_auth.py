@@ -83,6 +83,8 @@ class PolicyAuth(Auth):
             case "retry":
                 run = await self._store.run_to_read(need.agent, need.run).info()
                 _require("retry a run that she may not start", policy.may_start(run.workflow, run.arguments))
+                has_cleaned_up = await self._store.has_cleaned_up(need.agent, need.run)  # It may be a refund.
+                _require("retry a run that has made an effect after its error", not has_cleaned_up)
             case "cancel":
                 _require("force a cancel", not need.force)
                 workflow = need.run_workflow or (await self._store.run(need.agent, need.run)).workflow

@@ -88,6 +88,10 @@ class Store:
         check_text(agent=agent, id=run_id)
         return (await self.run_reads.run(lambda: self._workflows.get(agent, run_id, is_brief=True))).run
 
+    async def has_cleaned_up(self, agent: str, run_id: str) -> bool:
+        """Return whether a failed run has made an effect after its error, which may have undone its earlier steps."""
+        return bool(await self._workflows.cleanup(agent, run_id))
+
     async def open_runs(self, prefix: str) -> list[OpenRun]:
         """Return the runs of the agents with a prefix that have not ended, newest first."""
         found = []

@@ -270,7 +270,7 @@ class WorkflowStore:
         return None
 
     async def retry(self, agent: str, run_id: str, retries: int) -> None:
-        cleanup = await self._cleanup(agent, run_id)
+        cleanup = await self.cleanup(agent, run_id)
         request = workflow_pb2.RetryRunRequest(agent=self.ref(agent), id=run_id, retries=retries)
         if (await self.write(lambda stub: stub.RetryRun, request)).has_later_writes:
             logger.warning(_LATER_WRITES, agent, run_id)
@@ -283,7 +283,7 @@ class WorkflowStore:
                 cleanup,
             )
 
-    async def _cleanup(self, agent: str, run_id: str) -> str:
+    async def cleanup(self, agent: str, run_id: str) -> str:
         """Return the name of an effect that a failed run made while it handled its error, or ""."""
         run = (await self.get(agent, run_id)).run
         if STATUSES[run.status] is RunStatus.FAILED:
