@@ -246,6 +246,11 @@ class Divergence:
             )
         if self.lost_tasks:
             problem += ". The run has lost a task. If the stored call was for that task, this one should be made"
+        elif any(map(self.follows_failure, passed)):
+            problem += (
+                ". The stored call was made after an error that has been retried since. If it belongs to other work, "
+                "such as the next item of a list, this one should be made"
+            )
         if set(passed) == await self._stored.inside_asked_steps(passed, call.caller.scope):
             problem += (
                 ". The stored call doesn't say whether it was made inside another step. If it was, and the code is "
@@ -280,6 +285,11 @@ class Divergence:
             keys = (repeat_key(each) for each in passed if not self.candidates.was_passed_by_repeat(each))
             key = decision.stored.id if decision.is_named else next(keys, digest_of([call.name]))
             self._notes.add(DIVERGED, key, {"new": call.name, "names": self._notes.drop([decision.hold])})
+
+    def follows_failure(self, stored: StoredCall) -> bool:
+        """Return whether the code made a call after an error that it had put off, and that a retry has forgotten."""
+        failures = self._notes.retried_failures
+        return not stored.origin.in_handler and any(failed < stored.seq < retried for failed, retried in failures)
 
     async def _only_tries_again(self, scope: Scope, *, has_origins: bool) -> bool:
         """Return whether the run or a step is tried again, and has passed over no call outside handlers so far."""

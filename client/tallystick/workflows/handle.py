@@ -183,6 +183,9 @@ class RunHandle(Generic[ResultT]):
         again when the retry leaves that block. If setup and cleanup must both happen again, start a new run.
         If a deploy has changed that call's arguments, even a strict run can repeat it, unless it has `identified_by`.
 
+        Other errors stay if any call has followed them, since that call may depend on them. If several items of a batch
+        can fail, collect their errors and raise an `ExceptionGroup` of them, so that one retry repeats all those items.
+
         Raises:
             Conflict: `RUN_CONFLICT`, the run has not failed.
             Compacted: retention has removed a state that the run had read.
@@ -214,9 +217,9 @@ class RunHandle(Generic[ResultT]):
             decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
                 made with its effect key. With "repeat", the call is made with a new key, or gets the run's cancel.
             call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit, or
-                if the run has lost a task. Without it, "repeat" replaces no stored call, so the run is also held at
-                its next effect of that kind.
-            hold: The `RunInfo.hold` that you have decided about. It is required once the run has had a decision, so
+                if that call may belong to other work, as after a retry. Without it, "repeat" replaces no stored call,
+                so the run is also held at its next effect of that kind.
+            hold: The `RunInfo.hold` that your decision is about. It is required once the run has had a decision, so
                 that a decision which arrives twice can't also apply to the run's next hold.
 
         Raises:
@@ -243,6 +246,8 @@ class RunHandle(Generic[ResultT]):
             if needs_id and (hold or "").strip().lower() != held:
                 raise self._other_hold(held, is_named=hold is not None)
             answer = f"{verb} {call.strip().removeprefix(f'{steps_name(run.token)}:')}" if call else verb
+            if verb == "keep" and {verb, answer.replace(verb, "repeat", 1)} <= set(answers):
+                answer = verb  # Only one stored call fits, and this is its name.
             if answer not in answers:
                 names = [each.removeprefix(f"{verb} ") for each in answers if each.startswith(f"{verb} ")]
                 if names:
@@ -266,7 +271,7 @@ class RunHandle(Generic[ResultT]):
     def _other_hold(self, held: str, *, is_named: bool) -> Conflict:
         problem = "isn't at the hold that you have named" if is_named else "has had a decision, and is held again"
         return Conflict(
-            f"run {self._id!r} {problem}, so nothing was decided",
+            f"run {self._id!r} {problem}, so your decision was not stored",
             reason=Reason.RUN_CONFLICT,
             metadata={"run": self._id},
             advice=f"Read why it is held now with `tallystick run show`. Then decide with `--hold {held}`, or pass "

@@ -207,13 +207,12 @@ class Hold:
                 ". An earlier `repeat` has passed over a stored call too. If the code no longer makes that call, use "
                 f"`{shlex.join(['repeat', '--call', earlier.short_name])}`, so that it holds the run no more"
             )
-            answers.append(f"repeat {earlier.short_name}")
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
         if len(passed) > 1:
             text += f". {len(passed)} stored calls fit, so choose the right one with --call"
         if self._needs_name(passed):
             answers = ["repeat", *(f"keep {each.short_name}" for each in keepable)]
-            answers += [f"repeat {each.short_name}" for each in passed]
+        answers += [f"repeat {each.short_name}" for each in passed]
         text += "" if call.has_other_input else await self._comparison(call, passed)
         schema: JSON = {"type": "string", "enum": ["keep"] if call.has_other_input else answers, NEEDS_ID: needs_id}
         await self._people.store(Question(question_id, agent, branch, self._run.name, text, schema, now_unix_ms))
@@ -262,8 +261,9 @@ class Hold:
         )
 
     def _needs_name(self, passed: Sequence[StoredCall]) -> bool:
-        """The stored call may be that of a lost task, so a `keep` for many runs at once must not take it."""
-        return len(passed) > 1 or bool(self._run.replay.divergence.lost_tasks)
+        """In a retry, the stored call may belong to other work, so a `keep` for many runs at once must not take it."""
+        divergence = self._run.replay.divergence
+        return len(passed) > 1 or bool(divergence.lost_tasks) or any(map(divergence.follows_failure, passed))
 
     async def _can_keep(self, call: Call, stored: StoredCall) -> bool:
         """An unfinished step passes on its effect key. A plain child has none, so it would repeat its effects."""

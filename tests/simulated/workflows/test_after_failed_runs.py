@@ -4,7 +4,9 @@ import pytest
 
 import tallystick
 from tallystick import Mutation, ops
+from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 
@@ -99,8 +101,62 @@ async def pays_in_plain_run(agent, amount):
 
 @simulated()
 async def test_a_plain_run_says_so_too(cluster, client, caplog):
+    warn_once.cache_clear()
     with pytest.raises(ConnectionError):
         await client.agent("a").run(pays_in_plain_run, 400)
     await client.agent("a").run(pays_in_plain_run, 40)
     assert happened == [400, 400]
     assert "arguments of an unfinished call" in caplog.text
+
+
+@tallystick.step(attempts=1)
+async def draft(prompt, name):
+    if prompt == "old" and name != "bob":
+        raise ValueError(name)
+    return prompt
+
+
+@tallystick.step
+async def mail(name, text, *, effect_key):
+    happened.append(name)
+
+
+@tallystick.workflow(strict=True)
+async def mails(agent, names, changes_prompt):
+    errors, is_mended = [], "mended" in happened
+    for name in names:
+        try:
+            prompt = "new" if is_mended and (changes_prompt or name != "bob") else "old"
+            await mail(name, await draft(prompt, name))
+        except ValueError as error:
+            errors.append(error)
+    if errors:
+        raise ExceptionGroup("some mails have failed", errors)
+
+
+@simulated()
+async def test_one_retry_repeats_all_items_of_a_group_of_errors(cluster, client):
+    async with client.worker(mails):
+        await has_status(
+            run := await client.agent("a").start(mails, ["bob", "ann", "eve"], changes_prompt=False), "failed"
+        )
+        happened.append("mended")
+        await run.retry()
+        await run.result(timeout_s=60)
+    assert happened == ["bob", "mended", "ann", "eve"]
+
+
+@simulated()
+async def test_a_call_that_followed_the_error_is_kept_only_by_name(cluster, client):
+    async with client.worker(mails):
+        await has_status(run := await client.agent("a").start(mails, ["ann", "bob"], changes_prompt=True), "failed")
+        happened.append("mended")
+        await run.retry()
+        assert "next item of a list" in (await is_held(run)).detail
+        with pytest.raises(tallystick.Invalid, match="name a stored call"):
+            await run.resolve("keep")
+        await run.resolve("repeat")
+        held = await is_held(run)
+        await run.resolve("keep", call=held.detail.split("`")[1].partition("--call ")[2], hold=held.hold)
+        await run.result(timeout_s=60)
+    assert happened == ["bob", "mended", "ann"]
