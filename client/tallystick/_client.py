@@ -545,6 +545,7 @@ class Client:
         prefix: str = "",
         follow: bool = False,
         limit: int | None = None,
+        holds: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncGenerator[Question, None]:
         """Yield the open questions of agents to people (`Agent.ask`), oldest first.
@@ -555,6 +556,7 @@ class Client:
             follow: do not end, but yield each new question as it is asked. After a long interruption, open ones come
                 once more.
             limit: read only the questions that were stored first, at most this many. Not with `follow`.
+            holds: also yield a question for each held run. Its id is the `hold` that `RunHandle.resolve` takes.
             timeout_s: limits each call to the nodes.
 
         Raises:
@@ -564,8 +566,8 @@ class Client:
             raise Invalid("limit must be at least 1, and cannot be used with follow", metadata={"field": "limit"})
         check_text(prefix=prefix)
         if follow:
-            return self._questions.follow(agent, timeout_s, prefix)
-        return self._questions.open(agent, timeout_s, limit, prefix)
+            return self._questions.follow(agent, timeout_s, prefix, holds=holds)
+        return self._questions.open(agent, timeout_s, limit, prefix, holds=holds)
 
     async def answer(
         self,

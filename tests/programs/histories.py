@@ -352,7 +352,7 @@ def _only_at(number: int) -> Callable[[str], bool]:
 
 
 async def _answer_all(client: Client, world: World) -> None:
-    async with asyncio.TaskGroup() as answering, aclosing(client.questions(follow=True)) as questions:
+    async with asyncio.TaskGroup() as answering, aclosing(client.questions(follow=True, holds=True)) as questions:
         async for question in questions:
             if is_hold(question.id):  # The history ends with the hold.
                 await client.agent(AGENT).get_run(RUN_ID).cancel(force=True)

@@ -486,6 +486,7 @@ class SyncClient:
         prefix: str = "",
         follow: bool = False,
         limit: int | None = None,
+        holds: bool = False,
         timeout_s: float | None = None,
     ) -> SyncIterator[Question]:
         """Yield the open questions of agents to people (`Agent.ask`), oldest first.
@@ -496,6 +497,7 @@ class SyncClient:
             follow: do not end, but yield each new question as it is asked. After a long interruption, open ones come
                 once more.
             limit: read only the questions that were stored first, at most this many. Not with `follow`.
+            holds: also yield a question for each held run. Its id is the `hold` that `RunHandle.resolve` takes.
             timeout_s: limits each call to the nodes.
 
         Raises:
@@ -503,7 +505,9 @@ class SyncClient:
         """
         return SyncIterator(
             self._portal,
-            self._inner.questions(agent=agent, prefix=prefix, follow=follow, limit=limit, timeout_s=timeout_s),
+            self._inner.questions(
+                agent=agent, prefix=prefix, follow=follow, limit=limit, holds=holds, timeout_s=timeout_s
+            ),
         )
 
     def answer(
@@ -3925,6 +3929,9 @@ class SyncRunHandle(Generic[ResultT]):
         again when the retry leaves that block. If setup and cleanup must both happen again, start a new run.
         If a deploy has changed that call's arguments, even a strict run can repeat it, unless it has `identified_by`.
 
+        Other errors stay if any call has followed them, since that call may depend on them. If several items of a batch
+        can fail, collect their errors and raise an `ExceptionGroup` of them, so that one retry repeats all those items.
+
         Raises:
             Conflict: `RUN_CONFLICT`, the run has not failed.
             Compacted: retention has removed a state that the run had read.
@@ -3945,9 +3952,9 @@ class SyncRunHandle(Generic[ResultT]):
             decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
                 made with its effect key. With "repeat", the call is made with a new key, or gets the run's cancel.
             call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit, or
-                if the run has lost a task. Without it, "repeat" replaces no stored call, so the run is also held at
-                its next effect of that kind.
-            hold: The `RunInfo.hold` that you have decided about. It is required once the run has had a decision, so
+                if that call may belong to other work, as after a retry. Without it, "repeat" replaces no stored call,
+                so the run is also held at its next effect of that kind.
+            hold: The `RunInfo.hold` that your decision is about. It is required once the run has had a decision, so
                 that a decision which arrives twice can't also apply to the run's next hold.
 
         Raises:

@@ -16,7 +16,6 @@ from starlette.requests import Request
 from tallystick._model import json_records
 from tallystick._model.json_records import Record
 from tallystick._model.owned_names import prefix_of_questions
-from tallystick._model.question_names import is_hold
 from tallystick._rpc.cancellation import cancel_all
 from tallystick.http.answers import encoded
 from tallystick.http.auth import auth_of
@@ -77,7 +76,7 @@ class RunStream:
             await self._report(put, "status", {"status": STATUSES[run.status].value})
 
     async def _questions(self) -> list[Question]:
-        return [each async for each in self._store.client.questions(agent=self._agent) if not is_hold(each.id)]
+        return [each async for each in self._store.client.questions(agent=self._agent)]
 
     async def _follow_questions(self, put: Put) -> None:
         while await self._questions_changed.wait():

@@ -197,7 +197,7 @@ async def list_questions(
     async def following() -> AsyncGenerator[Question, None]:
         found = [each async for each in client.questions(agent=agent, prefix=need.prefix)]
         for question in sorted(found, key=_cursor_of):
-            if _cursor_of(question) > cursor and not is_hold(question.id) and await auth.shows(request, question):
+            if _cursor_of(question) > cursor and await auth.shows(request, question):
                 yield question
 
     return await page(

@@ -28,7 +28,7 @@ from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
 from tallystick._model.log import Consistency, Mutation, Operation, Revision, Snapshot
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
-from tallystick._model.question_names import YES_AND_NO
+from tallystick._model.question_names import YES_AND_NO, is_hold
 from tallystick._model.shaped import text_with_shape, with_stored_shape, without_shape
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import current_revision, watch
@@ -306,19 +306,25 @@ class Questions:
         raise _not_found(question_id)
 
     async def open(
-        self, agent: str | None, timeout_s: float | None, limit: int | None = None, prefix: str = ""
+        self,
+        agent: str | None,
+        timeout_s: float | None,
+        limit: int | None = None,
+        prefix: str = "",
+        *,
+        holds: bool = False,
     ) -> AsyncGenerator[Question, None]:
         """Yield the questions without an answer, oldest first; with `limit`, only those that were stored first."""
-        for question in await self._open(agent, timeout_s, limit, prefix):
+        for question in await self._open(agent, timeout_s, limit, prefix, holds=holds):
             yield question
 
     async def follow(
-        self, agent: str | None, timeout_s: float | None, prefix: str = ""
+        self, agent: str | None, timeout_s: float | None, prefix: str = "", *, holds: bool = False
     ) -> AsyncGenerator[Question, None]:
         """Yield the questions without an answer, and then each new one."""
         while True:
             revision = await current_revision(self._calls, self._namespace)
-            listed = await self._open(agent, timeout_s, prefix=prefix)
+            listed = await self._open(agent, timeout_s, prefix=prefix, holds=holds)
             for question in listed:
                 yield question
             known = {(question.key, question.asked_unix_ms) for question in listed}  # It may be asked again.
@@ -327,7 +333,9 @@ class Questions:
                 async with aclosing(watch(self._calls, request, revision, timeout_s)) as events:
                     async for event in events:
                         asked = _question_in(event) if isinstance(event, MutationEvent) else None
-                        if asked and asked.agent.startswith(prefix) and (asked.key, asked.asked_unix_ms) not in known:
+                        if asked is None or (is_hold(asked.id) and not holds):
+                            continue
+                        if asked.agent.startswith(prefix) and (asked.key, asked.asked_unix_ms) not in known:
                             yield asked
 
     async def withdraw(
@@ -446,16 +454,18 @@ class Questions:
         return shlex.join([*words, "--tag", question.tag])
 
     async def _open(
-        self, agent: str | None, timeout_s: float | None, limit: int | None = None, prefix: str = ""
+        self, agent: str | None, timeout_s: float | None, limit: int | None = None, prefix: str = "", *, holds: bool
     ) -> list[Question]:
         found = []
         # An older node ignores the prefix, so the oldest of its names may belong to other agents.
         names = (
-            self._oldest_names(agent, timeout_s, limit)
+            self._oldest_names(agent, timeout_s, limit, holds=holds)
             if limit and not prefix
             else self._names(agent, timeout_s, prefix)
         )
         async for name in names:
+            if is_hold(_id_in(name)) and not holds:
+                continue
             with suppress(NotFound):  # it has just ended
                 question, is_answered = await self._read(self._agent(name), _id_in(name))
                 if not is_answered and question.agent.startswith(prefix):
@@ -476,7 +486,9 @@ class Questions:
                 for info in page.agents:
                     yield owned(info.agent.agent, agent or info.agent.owner.agent)
 
-    async def _oldest_names(self, agent: str | None, timeout_s: float | None, limit: int) -> AsyncGenerator[str, None]:
+    async def _oldest_names(
+        self, agent: str | None, timeout_s: float | None, limit: int, *, holds: bool
+    ) -> AsyncGenerator[str, None]:
         """Yield the logs of the oldest open questions. The listing shows both: an open one has a single entry."""
         oldest: list[tuple[int, str, str]] = []
         listed = agent_pages(
@@ -484,7 +496,8 @@ class Questions:
         )
         async with aclosing(listed) as pages:
             async for page in pages:
-                logs = (info for info in page.agents if info.seq == 1)
+                wanted = (info for info in page.agents if holds or not is_hold(_id_in(info.agent.agent)))
+                logs = (info for info in wanted if info.seq == 1)
                 oldest += ((info.time_unix_ms, info.agent.agent, info.agent.owner.agent) for info in logs)
                 oldest = heapq.nsmallest(limit, oldest)
         for _, name, owner in oldest:

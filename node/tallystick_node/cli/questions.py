@@ -106,7 +106,7 @@ async def _answer(
 
 async def _value(client: Client, question_id: str, text: str, agent: str | None) -> JSON:
     """Return the text as the kind of value that the question accepts."""
-    async for question in client.questions(agent=agent):
+    async for question in client.questions(agent=agent, holds=True):
         if question.id != question_id:
             continue
         schema, is_yes = question.response_schema, _YES_NO.get(text.strip().lower())

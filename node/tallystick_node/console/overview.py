@@ -151,7 +151,7 @@ async def _oldest_questions(client: Client) -> tuple[list[Question], bool]:
     """Return the oldest questions and whether there are more. It reads past holds, which would hide the others."""
     limit = limits.QUESTIONS
     while True:
-        found, has_more = await first_items(client.questions(limit=limit + 1), limit)
+        found, has_more = await first_items(client.questions(limit=limit + 1, holds=True), limit)
         if not has_more or limit >= limits.COUNTED_RUNS or not all(is_hold(each.id) for each in found):
             return found, has_more
         limit *= 10

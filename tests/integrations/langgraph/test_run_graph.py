@@ -117,7 +117,7 @@ def sequence(*functions, **options):
 async def answer_next(client, run, answer):
     await asyncio.sleep(15)
     assert await run.status() == "waiting", await run.result(timeout_s=1)
-    (question,) = [each async for each in client.questions()]
+    (question,) = [each async for each in client.questions(holds=True)]
     await client.answer(question.id, answer(question) if callable(answer) else answer)
 
 

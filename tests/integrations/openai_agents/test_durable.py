@@ -609,7 +609,7 @@ def test_the_cancelled_run_of_a_renamed_agent_offers_nothing_to_keep():
             assert "keep" not in (await is_held(run)).detail
             await run.resolve("repeat")
             await has_status(run, "cancelled")
-        assert [each async for each in client.questions()] == []
+        assert [each async for each in client.questions(holds=True)] == []
 
     scenario.simulate(cancel)
 

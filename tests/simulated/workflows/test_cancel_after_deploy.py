@@ -124,7 +124,7 @@ async def test_such_a_run_can_be_ended_without_its_cleanup(cluster, client, forc
         await is_held(run)
         await (run.cancel(force=True) if force else run.resolve("repeat"))
         await has_status(run, "cancelled")
-    assert happened == [each async for each in client.questions()] == []
+    assert happened == [each async for each in client.questions(holds=True)] == []
     assert force or "cleanup was skipped" in (await run.info()).warnings[0]
 
 

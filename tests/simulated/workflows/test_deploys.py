@@ -162,7 +162,8 @@ async def test_a_held_run_continues_when_the_earlier_code_is_back(cluster, clien
         code.prompt = "old"
         await asyncio.sleep(HOLD_S + 10)
     assert (await run.info()).wants_message and len(bank) == 1
-    assert [each async for each in client.questions()] == [each async for each in client.runs(status="held")] == []
+    assert [each async for each in client.questions(holds=True)] == []
+    assert [each async for each in client.runs(status="held")] == []
 
 
 @pytest.mark.parametrize("body", [refund, lambda _: outer(7)])
@@ -224,6 +225,40 @@ async def test_repeating_an_added_call_leaves_the_stored_one_protected(cluster, 
         await run.result(timeout_s=20)
     assert [each[0] for each in bank] == [7, "fee", "tax", *made, 8]
     assert not (await run.info()).warnings
+
+
+@pytest.mark.parametrize(("decision", "made"), [("keep", [7, 8]), ("repeat", [7, 7, 8])])
+@simulated()
+async def test_the_only_stored_call_can_be_named(cluster, client, decision, made):
+    async def body(agent):
+        for order in [7] if code.prompt == "old" else [7, 8]:
+            await pay(order, code.prompt)
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        name = (await is_held(run)).detail.partition("The log has ")[2].split(", ")[0]
+        with pytest.raises(Invalid):
+            await run.resolve(decision, call="another")
+        await run.resolve(decision, call=name)
+        await run.result(timeout_s=20)
+    assert [each[0] for each in bank] == made
+
+
+@simulated()
+async def test_a_hold_is_listed_as_a_question_only_on_request(cluster, client):
+    async def first_followed():
+        return await anext(client.questions(follow=True))
+
+    run = await before_deploy(client, refund)
+    following = asyncio.create_task(first_followed())
+    async with client.worker(deployed, strict=True):
+        hold = (await is_held(run)).hold
+    with pytest.raises(TimeoutError):
+        await client.agent("b").ask("Approve?", id="later", timeout_s=0)
+    assert (await following).id == "later"
+    for options in ({}, {"limit": 1}):
+        assert [each.id async for each in client.questions(**options)] == ["later"]
+    assert [each.id async for each in client.questions(holds=True)] == [hold, "later"]
 
 
 @pytest.mark.parametrize("names_hold", [True, False])
@@ -684,14 +719,14 @@ async def test_a_question_with_an_own_id_ends_with_a_run_that_never_comes_back_t
             await tallystick.current_run().agent.ask("Sure?", id="sure", timeout_s=1)
 
     run = await before_deploy(client, lambda agent: agent.ask("Sure?", id="sure") if is_removed else poll())
-    assert [each.id async for each in client.questions()] == ["sure"]
+    assert [each.id async for each in client.questions(holds=True)] == ["sure"]
     if is_removed:
         code.body = lambda _: think("new")
     async with client.worker(deployed):
         if is_removed:
             await run.cancel()
         await has_status(run, "cancelled" if is_removed else "done")
-    assert [each async for each in client.questions()] == []
+    assert [each async for each in client.questions(holds=True)] == []
 
 
 @simulated()

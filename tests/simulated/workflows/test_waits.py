@@ -189,7 +189,7 @@ async def test_an_answer_wakes_its_run_and_no_other_sees_it(cluster, client):
             await client.answer(question.id, answer)
             assert await run.result() is answer
         assert await (await agent.start(approval, 600)).result() == "no answer"
-    assert [each async for each in client.questions()] == []
+    assert [each async for each in client.questions(holds=True)] == []
 
 
 @tallystick.workflow
@@ -213,7 +213,7 @@ async def test_a_run_that_reuses_the_id_of_a_question_gets_its_own_answer(cluste
         else:
             await first.cancel(force=end == "forced")
         await has_status(first, "cancelled" if end == "forced" else end)
-        assert [each async for each in client.questions()] == []
+        assert [each async for each in client.questions(holds=True)] == []
         second = await agent.start(named_approval)
         await has_status(second, "waiting")
         await client.answer("call_0", value=False)
@@ -259,7 +259,7 @@ async def test_a_withdrawn_question_fails_its_run_and_a_cancel_withdraws_it(clus
         await has_status(run, "waiting")
     assert len([each async for each in client.questions()]) == 1
     await run.cancel(force=True)
-    assert [each async for each in client.questions()] == []
+    assert [each async for each in client.questions(holds=True)] == []
 
 
 @tallystick.workflow

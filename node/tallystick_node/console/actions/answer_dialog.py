@@ -150,7 +150,7 @@ class Answer:
             Invalid: the value does not fit.
         """
         shown = self._question
-        found = [each async for each in self._client.questions(agent=shown.agent) if each.id == shown.id]
+        found = [each async for each in self._client.questions(agent=shown.agent, holds=True) if each.id == shown.id]
         if not found:
             raise self._ended()
         if found[0].tag != shown.tag:

@@ -216,7 +216,7 @@ def _questions(visit: Visit) -> None:
         return Row(words, note, identity=question.id, extra=partial(answer_button, visit.view, question))
 
     async def read() -> None:
-        oldest = visit.view.client.questions(agent=visit.agent.name, limit=limits.AGENT_ITEMS)
+        oldest = visit.view.client.questions(agent=visit.agent.name, limit=limits.AGENT_ITEMS, holds=True)
         try:
             questions = await take(oldest, limits.AGENT_ITEMS)
         except Denied:
