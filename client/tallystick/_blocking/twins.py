@@ -1907,6 +1907,9 @@ class SyncAgent:
 
         The threads of an ordinary pool are outside the run, so their calls are not steps.
 
+        A blocking workflow is suspended if all tasks only wait, while it waits for their futures or for the end of the
+        pool. The end of the `with` block and `shutdown` then raise `Suspended`, as `result` does.
+
         If the run is cancelled, each task gets `Cancelled` once. Unless the tasks catch it, the workflow's function
         then gets it too. Tasks that the function submits after that are cleanup, and run as usual.
 

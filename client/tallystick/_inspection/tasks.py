@@ -8,6 +8,7 @@ direction only keeps a run on its worker, while one in the other direction would
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextvars
 import functools
 import gc
@@ -203,11 +204,11 @@ def gather_around(task: _Task) -> _Future | None:
 
 
 def _is_thread_at_work(frame: types.FrameType | None) -> bool:
-    """Return False for the innermost frame of a thread that waits for a call, or for the threads of a pool."""
+    """Return False for the innermost frame of a thread that waits for a call, or for the futures of a pool."""
     if module_of(frame) != "threading":
         return frame is not None and module_of(frame) != "tallystick._util.caller_thread"
     caller = next((each for each in outward(frame) if module_of(each) != "threading"), None)
-    return not module_of(caller).startswith("concurrent.futures.")
+    return module_of(caller) != concurrent.futures.Future.__module__
 
 
 def _waits_with_timeout(frame: types.FrameType | None) -> bool:

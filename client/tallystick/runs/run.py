@@ -34,7 +34,7 @@ from tallystick.runs.replay import Call, Invoke, Replay
 from tallystick.runs.retry import GiveUp, exit_as_error
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
 from tallystick.runs.step_function import StepCall, StepFunction
-from tallystick.runs.threads import HAS_LIMITED_STEPS, POOL_TASK, ThreadCancels
+from tallystick.runs.threads import HAS_LIMITED_STEPS, POOL_TASK, PoolTask, ThreadCancels
 
 
 class Run:
@@ -50,6 +50,7 @@ class Run:
         payer: in a plain child run, the scope of its call, for which its usage counts.
         effect_seed: distinguishes its steps from those with the same names in another store, or of a deleted agent.
         threads: the unfinished tasks of its pools, outside steps, each with the id of its thread; 0 before it has one.
+        awaited_tasks: for the id of each thread that waits for a pool to shut down, that pool's unfinished tasks.
         tasks: those that the code of an async workflow has created.
     """
 
@@ -72,6 +73,7 @@ class Run:
         self.loop: Final = asyncio.get_running_loop()
         self.submit: Final[Submit[JSON]] = submit or partial(asyncio.run_coroutine_threadsafe, loop=self.loop)
         self.threads: Final[dict[object, int]] = {}
+        self.awaited_tasks: Final[dict[int, set[PoolTask]]] = {}
         self.tasks: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
         self.tasks_in_races: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
         self.cancels: Final = ThreadCancels()

@@ -15,6 +15,7 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 from weakref import WeakSet
 
 from tallystick._inspection.stacks import callers
+from tallystick._util.caller_thread import running_loop
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT
 
@@ -103,11 +104,31 @@ class ThreadCancels:
 class RunExecutor(ThreadPoolExecutor):
     """A pool of threads whose tasks belong to the code that submitted them. `Agent.executor` returns it."""
 
+    def __init__(self, max_workers: int | None = None) -> None:
+        super().__init__(max_workers)
+        self._unfinished: set[PoolTask] = set()
+
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.shutdown()
         if error is None and (scope := CURRENT.get()) is not None:
+            scope.run.cancels.raise_if_passed()
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Take no further tasks. A workflow that waits here is suspended if the tasks only wait."""
+        scope, thread = CURRENT.get(), threading.get_ident()
+        if not wait or scope is None or scope.inside or not scope.run.workflow or running_loop():
+            super().shutdown(wait, cancel_futures=cancel_futures)
+            return
+        scope.run.awaited_tasks[thread] = self._unfinished
+        try:
+            super().shutdown(cancel_futures=cancel_futures)
+        finally:
+            del scope.run.awaited_tasks[thread]
+        if not scope.run.has_ended:  # The code behind the wait must not take suspended tasks for finished ones.
+            cast("Any", scope.run.execution).suspension.raise_if_over()
+        if sys.exception() is None:
             scope.run.cancels.raise_if_passed()
 
     def submit(self, fn: Callable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs) -> Future[ResultT]:
@@ -122,13 +143,18 @@ class RunExecutor(ThreadPoolExecutor):
             threads[task] = threading.get_ident()
             return context.run(cancels.run, parent, partial(fn, *args, **kwargs))
 
+        def forget(_: object = None) -> None:
+            self._unfinished.remove(task)
+            del threads[task]
+
+        self._unfinished.add(task)
         threads[task] = 0
         try:
             future = super().submit(call)
         except RuntimeError:  # The pool is shut down.
-            del threads[task]
+            forget()
             raise
-        future.add_done_callback(lambda _: threads.pop(task))
+        future.add_done_callback(forget)
         if scope is not None and scope.run.workflow:  # A pool offers no way to choose the class of its futures.
             vars(future)["result"] = partial(cancels.result, future.result)
             if scope.inside:

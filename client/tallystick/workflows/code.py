@@ -102,7 +102,7 @@ class Code:
 
     def survey(self) -> Survey:
         """Look at what the tasks and threads wait for. If that fails with this Python, the survey has none of them."""
-        main, threads = (self.main, list(self._run.threads.values())) if assumptions.hold() else (None, [])
+        main, threads = (self.main, self._surveyed_threads()) if assumptions.hold() else (None, [])
         return Survey(main, self._coroutine, self._calls, threads, self._run.tasks, self._is_own, self._awaits_call)
 
     def may_continue(self) -> bool:
@@ -144,6 +144,11 @@ class Code:
         if thread is None or thread.ident is None or thread.ident != self._run.threads.get(self):
             return True
         return may_catch(self._call, thread)
+
+    def _surveyed_threads(self) -> list[int]:
+        """Leave out the threads that wait for a pool with unfinished tasks of the run, since those tasks decide."""
+        threads, awaited = self._run.threads.copy(), self._run.awaited_tasks
+        return [each for each in threads.values() if awaited.get(each, set()).isdisjoint(threads)]
 
     def _is_own(self, context: contextvars.Context) -> bool:
         return (scope := context.get(CURRENT.variable)) is not None and scope.run is self._run and not scope.inside

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -214,6 +215,11 @@ class Suspension:
             await asyncio.wait([self.suspending, self.over], return_when=asyncio.FIRST_COMPLETED)
         if self.over.done():
             raise suspended()
+
+    def raise_if_over(self) -> None:
+        """Raise `Suspended` if the execution is over, unless the code is unwinding already. Any thread may call it."""
+        if self.over.done() and not isinstance(sys.exception(), Suspended):
+            raise Suspended
 
     async def check_stays_awake(self) -> None:
         """Do the same, but first wait for the decision if the run is about to be suspended."""
