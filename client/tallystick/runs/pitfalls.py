@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import threading
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -17,6 +18,9 @@ from tallystick.errors import Invalid
 
 _REMEMBERED: Final = 1000
 """The number of warnings that are remembered, so that they are not logged again."""
+
+_WARNING_OF_REPORT: Final = threading.Lock()
+"""`warn_once` remembers a text only afterwards, and meanwhile other threads or a handler of the log may report too."""
 
 logger = logging.getLogger(__name__)
 
@@ -65,6 +69,20 @@ def used_outbox_in_workflow(workflow: str) -> None:
         f"workflow {workflow} uses an outbox. A crash or a partition repeats the step or the code around it, which "
         "then appends its entries twice. Return them from the step, and write them with agent.append outside it"
     )
+
+
+def reported_outside_run(function: str, loss: str) -> None:
+    """A thread without a run calls `usage` or `emit` while this process executes a workflow."""
+    if not _WARNING_OF_REPORT.acquire(blocking=False):
+        return
+    try:
+        warn_once(
+            f"tallystick.{function} is called on a thread that is not part of a run, so {loss}. If a workflow or a "
+            "step has given this thread its work, use `tallystick.current_run().agent.executor()` as the pool, or "
+            "start that work with `contextvars.copy_context().run`, using a new copy for each task"
+        )
+    finally:
+        _WARNING_OF_REPORT.release()
 
 
 def released_by_suspension(workflow: str, what: str, remedy: str) -> None:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from tallystick._inspection import assumptions
 from tallystick._inspection.handlers import may_catch
@@ -25,6 +25,9 @@ from tallystick.runs.run import Run
 from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.loop_hooks import hook
 from tallystick.workflows.values import Suspended
+
+EXECUTING: Final[WeakSet[asyncio.Future[object]]] = WeakSet()
+"""The futures of the workflows' functions that this process is executing."""
 
 
 class Code:
@@ -68,6 +71,8 @@ class Code:
             hook(self._run.loop)
             self.future = self.main = asyncio.create_task(self._awaited(function))
         self.future.add_done_callback(retrieve)
+        EXECUTING.add(self.future)
+        self.future.add_done_callback(EXECUTING.discard)
         return self.future
 
     def cancel(self) -> None:

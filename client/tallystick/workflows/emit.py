@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Generator, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from decimal import Decimal
@@ -11,8 +12,10 @@ from typing import Final
 
 from tallystick.errors import Invalid
 from tallystick.runs.current import note_own_count
+from tallystick.runs.pitfalls import reported_outside_run
 from tallystick.runs.scope import CURRENT
 from tallystick.v1 import workflow_pb2
+from tallystick.workflows.code import EXECUTING
 from tallystick.workflows.execution import execution_of
 
 USAGE_NAMES: Final = 32
@@ -39,7 +42,8 @@ def emit(value: object) -> Emitted:
     A step that is cancelled keeps its output, unless a step around it fails. If an outer step is attempted again, the
     output of a finished inner step is reset and sent again, unless it has more than a few thousand values or 512 KiB.
 
-    Outside a workflow, the call does nothing. Async code may await it, which lets other tasks run.
+    Outside a workflow, the call does nothing. That includes the threads of an ordinary pool, which get a warning as
+    with `usage`. Async code may await the call, which lets other tasks run.
 
     Example:
         async for token in model.stream(messages):
@@ -57,6 +61,10 @@ def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None
     """Add figures, such as tokens or cost, to the current step. Outside a workflow it does nothing.
 
     `RunInfo.usage` has the sums of a run and its children. What a failed attempt has reported counts too.
+
+    A thread that a step starts, as in an ordinary `ThreadPoolExecutor`, is outside the run, so no sum or budget counts
+    its figures. Use `tallystick.current_run().agent.executor()` as the pool. While a process executes a workflow, it
+    logs a warning the first time that a thread other than the main one calls `usage` outside a run.
 
     If a timeout, a cancel or a broken stream cuts off a model call, a framework's adapter counts the tokens that the
     stream has reported so far. Many streams report them only at their end, and a run with a budget then gets a warning.
@@ -124,3 +132,8 @@ def _add(kind: workflow_pb2.OutputKind.ValueType, value: object) -> None:
         scope = payer
     if scope is not None and (execution := execution_of(scope)) is not None:
         execution.control.emit(scope, kind, value)
+    elif scope is None and EXECUTING and threading.current_thread() is not threading.main_thread():
+        if kind == workflow_pb2.OUTPUT_KIND_USAGE:
+            reported_outside_run("usage", "no run or budget counts its figures")
+        else:
+            reported_outside_run("emit", "its value is dropped")

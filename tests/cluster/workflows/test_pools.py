@@ -1,13 +1,17 @@
-"""A run that only waits for its pool gives up its worker."""
+"""A run that only waits for its pool gives up its worker, and other pools don't lose its reports silently."""
 
 from __future__ import annotations
 
+import contextvars
+import logging
+import threading
 from concurrent import futures
 
 import pytest
 
 import tallystick
 import tallystick.sync
+from tallystick.runs import pitfalls
 from tallystick.workflows import execution
 from tests.wait import WITHIN_S, until_sync
 
@@ -188,3 +192,72 @@ def test_a_run_keeps_its_worker_while_it_waits_for_a_pool_that_works(client, age
         until_sync(lambda: run.status() == "waiting")
     assert effects == ["released", "worked"]
     assert "time limit" not in caplog.text
+
+
+def spend():
+    tallystick.usage(dollars=1)
+
+
+def stream():
+    tallystick.emit("token")
+
+
+@tallystick.step
+def report_on_thread(how, name):
+    report = {"usage": spend, "emit": stream}[name]
+    if how == "thread":
+        thread = threading.Thread(target=report)
+        thread.start()
+        thread.join()
+        return
+    with tallystick.current_run().agent.executor() if how == "own pool" else futures.ThreadPoolExecutor() as pool:
+        for _ in range(2):
+            pool.submit(contextvars.copy_context().run, report) if how == "context" else pool.submit(report)
+
+
+@tallystick.workflow
+def reporting(agent, how, name):
+    report_on_thread(how, name)
+
+
+@pytest.mark.parametrize("name", ["usage", "emit"])
+@pytest.mark.parametrize("how", ["plain pool", "thread", "own pool", "context"])
+def test_a_report_on_a_thread_counts_or_gets_a_warning(client, agent, caplog, how, name):
+    with client.worker(reporting):
+        run = agent.start(reporting, how, name)
+        run.result(timeout_s=WITHIN_S)
+    count = run.info().usage.get("dollars", 0) + sum(event.kind == "value" for event in run.output())
+    warnings = caplog.text.count(f"tallystick.{name} is called")
+    assert (count, warnings) == ((2, 0) if how in ("own pool", "context") else (0, 1))
+
+
+def test_a_handler_that_emits_the_log_gets_the_warning_once(client, agent, caplog, monkeypatch):
+    handler = logging.Handler()
+    monkeypatch.setattr(handler, "emit", lambda _: stream())
+    monkeypatch.setattr(pitfalls.logger, "handlers", [handler])
+    agent.run(reporting, "plain pool", "emit")
+    assert caplog.text.count("tallystick.emit is called") == 1
+
+
+def test_a_report_outside_workflows_gets_no_warning(client, agent, caplog):
+    @tallystick.step
+    def linger():
+        effects.append("begun")
+        until_sync(lambda: "spent" in effects)
+
+    @tallystick.workflow
+    def lingering(agent):
+        linger()
+
+    def plain_run(agent):
+        report_on_thread("plain pool", "usage")
+
+    with client.worker(lingering):
+        run = agent.start(lingering)
+        until_sync(lambda: effects)
+        tallystick.step(spend)()
+        effects.append("spent")
+        run.result(timeout_s=WITHIN_S)
+        report_on_thread("thread", "usage")
+        agent.run(plain_run)
+    assert "tallystick.usage" not in caplog.text
