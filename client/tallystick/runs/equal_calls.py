@@ -42,6 +42,7 @@ class Origin:
         outer_done: for an effect inside a step that follows a "no" of `done()`, that step's `MADE_FOR/SITE/WITHIN`.
         classes, run_classes: the classes in the arguments of the step and of a plain run; see `identity.classes_in`.
         in_handler: "1" for an effect that was made while an exception was being handled.
+        left: a step of `within` that has ended since the last `done()`, so the code has left the blocks inside its own.
     """
 
     made_for: str = ""
@@ -59,6 +60,7 @@ class Origin:
     in_handler: str = ""
     given: str = ""
     tool_input: str = ""
+    left: str = ""
 
     @property
     def outer_ids(self) -> list[str]:
@@ -71,9 +73,9 @@ class Origin:
 
     @property
     def items(self) -> list[str]:
-        """The shortened digests of all steps for which `done()` had said no."""
-        steps = [self.made_for[:ITEM_CHARS], *(each.partition(":")[2] for each in self.within.split(","))]
-        return [each for each in steps if each]
+        """The shortened digests of the steps for which `done()` had said no, without those inside a left block."""
+        steps = [*(each.partition(":")[2] for each in self.within.split(",")), self.made_for[:ITEM_CHARS]]
+        return [each for each in (steps[: steps.index(self.left) + 1] if self.left else steps) if each]
 
     @property
     def is_skippable(self) -> bool:

@@ -464,6 +464,8 @@ class Replay:
         if call.label == ASK and call.key and call.has_lost and isinstance(error, asyncio.CancelledError):
             caller.scope.open_questions[call.digest, caller.made_for] = call.count  # as after a timeout
             self.questions.record_lost(call.key)
+        if call.once_per and isinstance(error, Exception | None):
+            caller.scope.record_end(call.name)
         if call.effect and error is None:
             caller.scope.chain[0].failures.effect_ends(call.label, caller.handling)
         if self.control:
@@ -499,7 +501,7 @@ class Replay:
         place = caller.made_for, site, call.module, self._module, caller.within, outer
         effect = call.effect, call.identified_by, call.identity, outer_done
         in_handler = "1" if call.effect and caller.handling is not None else ""
-        origin = Origin(*place, *effect, classes, self._classes, in_handler, call.given, call.tool_input)
+        origin = Origin(*place, *effect, classes, self._classes, in_handler, call.given, call.tool_input, caller.left)
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
         wait = wait or scope.counts.next(f"{call.digest}:{count}")

@@ -50,6 +50,7 @@ class _DoneAnswer(NamedTuple):
     label: str
     step: str
     is_done: bool
+    ends_before: int
 
 
 class Action(NamedTuple):
@@ -113,6 +114,8 @@ class Scope:
         self.failures: Final = Failures()
         self.open_questions: Final[dict[tuple[str, str], int]] = {}
         self.asked_done: Final[set[str]] = set()
+        self._item_ends: dict[str, int] = {}
+        """The order in which those steps have ended."""
         self.asked_ahead = ""
         self.cancelled = ""
         self.attempt = 0
@@ -154,7 +157,13 @@ class Scope:
             self.record_call(step)
         scope, answers = _LAST_DONE.get() or (None, ())
         around = takewhile(lambda each: each.label != label, answers if scope is self else ())
-        _LAST_DONE.set((self, (*around, _DoneAnswer(label, digest_of(step), is_done))[-_DONE_ANSWERS:]))
+        answer = _DoneAnswer(label, digest_of(step), is_done, len(self._item_ends))
+        _LAST_DONE.set((self, (*around, answer)[-_DONE_ANSWERS:]))
+
+    def record_end(self, name: str) -> None:
+        """Record that the code has got the outcome of a call, which may be one that `done()` was asked about."""
+        if (step := digest_of(name)) in self.asked_done:
+            self._item_ends.setdefault(step, len(self._item_ends))
 
     def first_defaults(self, what: JSON, value: object, stored: Any, *, counts: bool = True) -> tuple[Any, bool]:
         """Return the JSON of `value` with the defaults that the first execution made, and whether `value` has those.
@@ -181,11 +190,11 @@ class Scope:
         scope, answers = _LAST_DONE.get() or (None, ())
         if scope is not self:
             return Caller(self, is_thread, sys.exception())
-        *around, (_, step, is_done) = answers
-        within = ",".join(
-            f"{digest_of(each.label)[:6]}:{each.step[:ITEM_CHARS]}" for each in around if not each.is_done
-        )
-        return Caller(self, is_thread, sys.exception(), step, is_done, call_site(caller_thread.get()), within)
+        *around, (_, step, is_done, ends_before) = answers
+        outer = [each for each in around if not each.is_done]
+        within = ",".join(f"{digest_of(each.label)[:6]}:{each.step[:ITEM_CHARS]}" for each in outer)
+        left = next((each.step[:ITEM_CHARS] for each in outer if self._item_ends.get(each.step, -1) >= ends_before), "")
+        return Caller(self, is_thread, sys.exception(), step, is_done, call_site(caller_thread.get()), within, left)
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +204,7 @@ class Caller:
     Attributes:
         handling: the exception for which it is in an `except` or `finally` block, or None.
         asked, is_done, site, within: as in `equal_calls.Wanted`.
+        left: as in `equal_calls.Origin`.
     """
 
     scope: Scope
@@ -204,6 +214,7 @@ class Caller:
     is_done: bool = False
     site: str = ""
     within: str = ""
+    left: str = ""
 
     @property
     def made_for(self) -> str:

@@ -97,6 +97,11 @@ def test_an_effect_of_a_skipped_outer_item_raises_no_alarm_after_an_edit():
 
 
 @pytest.mark.slow
+def test_a_call_behind_nested_loops_is_found_after_an_edit_although_an_inner_item_never_ended():
+    passes(933857877, ["refactored"])
+
+
+@pytest.mark.slow
 def test_a_child_keeps_its_place_in_a_race():
     for seed in range(30):
         passes(seed, ["late", "sometimes"], block(("race", [("child", ["plain"])], ["ask"], ["keyed"])))
