@@ -16,8 +16,8 @@ from tallystick.runs.candidates import APPROVAL, CANDIDATES, is_of_program
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import STEP_LABELS, call_digest, call_name
-from tallystick.runs.notes import BEGUN, KEPT, PASSED
-from tallystick.runs.replay import Call, outer_of
+from tallystick.runs.notes import KEPT, PASSED
+from tallystick.runs.replay import outer_of
 from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.runs.step_function import StepCall
 from tallystick.runs.stored_calls import StoredCall
@@ -122,7 +122,7 @@ async def check_replaced_steps(scope: Scope, name: str, *, has_key: bool) -> Non
 
     The run warns at its end if it never asks for one of them. A loop at the very place of a removed step is refused.
     """
-    replay, steps = scope.run.replay, await _unasked_steps(scope)
+    replay, steps = scope.run.replay, await unasked_steps(scope)
     own = [each for each in steps if not each.lasting and "".join(each.origin.outer_ids[-1:]) == scope.id]
     step = next((each for each in own if each.is_undefined and each.seq > replay.stored.asked_seq), None)
     if step and not (has_key or is_of_program(scope, replay.divergence.first_new)):  # A new step may replace it.
@@ -132,41 +132,8 @@ async def check_replaced_steps(scope: Scope, name: str, *, has_key: bool) -> Non
             "the new workflow another name",
             metadata={"loop": name},
         )
-    note_passed(scope, steps)
-
-
-async def check_input(name: str, call: Call) -> None:
-    """Hold the run or warn if the replay has passed over a step, and then gives a stored turn another input.
-
-    The turn's stored calls would answer the earlier input. Without such a step, the program has only reworded it.
-    """
-    scope = call.caller.scope
-    replay, execution, key = scope.run.replay, execution_of(scope), digest_of(["other input", call.name])
-    turn, divergence = replay.stored.get(call.name), replay.divergence
-    if turn is None or call.is_kept or replay.notes.get(BEGUN, key) or (execution and execution.cancellation.is_wanted):
-        return
-    if not replay.stored.may_have_unasked_before(scope, turn.seq):
-        return
-    with scope.order.looking():
-        if (await replay.origins.at(turn.seq)).loop_input in ("", Origin.of(call.cause).loop_input):
-            return
-
-    async def passed_steps() -> list[StoredCall]:
-        steps = (each for each in await _unasked_steps(scope) if each.seq < turn.seq)
-        return [each for each in steps if not (each.origin.is_skippable or may_have_handled_error(scope, each))]
-
-    if not ((passed := await passed_steps()) and (passed := await divergence.after_other_tasks(passed, passed_steps))):
-        return
-    problem = (
-        f"it has passed over its stored call of {passed[-1].label}, and gives agent {name!r} another input than "
-        "before. The agent's stored replies, tool calls and approvals belong to the earlier input"
-    )
-    call.has_other_input = True
-    if divergence.decide and (decision := await divergence.decide(call, [turn], problem)):
-        replay.notes.add(BEGUN, key, {"names": replay.notes.drop([decision.hold])})
-    else:
-        replay.notes.warn(f"a run goes another way in its replay: {problem}, and the run uses them", key)
-    await replay.notes.write()
+    # A step that the code has called again with other arguments hasn't become this loop.
+    note_passed(scope, [each for each in steps if not replay.newest_outcomes.has_later_call(each)])
 
 
 def note_passed(scope: Scope, steps: list[StoredCall], *, are_due: bool = False) -> None:
@@ -186,7 +153,7 @@ def may_have_handled_error(scope: Scope, step: StoredCall) -> bool:
     return any(failed < step.seq < retried for failed, retried in scope.run.replay.notes.retried_failures)
 
 
-async def _unasked_steps(scope: Scope) -> list[StoredCall]:
+async def unasked_steps(scope: Scope) -> list[StoredCall]:
     """Return the program's stored steps that a scope and those around it have yet to ask for, the oldest first."""
     stored, around = scope.run.replay.stored, {each.id for each in scope.chain}
     labels = [*stored.undefined_labels(), *filter(stored.has_label, [*STEP_LABELS])]

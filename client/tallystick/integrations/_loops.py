@@ -37,11 +37,11 @@ from tallystick.integrations._loop_changes import (
     ToolCalls,
     call_checked,
     check_before_approval,
-    check_input,
     check_replaced_steps,
 )
 from tallystick.integrations._loop_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations._loop_ends import LoopEnd, ending_in_order, is_cut_for_good
+from tallystick.integrations._loop_inputs import LoopInput
 from tallystick.integrations._loop_races import check_race, take_count
 from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.integrations._ported_loops import PortCheck
@@ -203,6 +203,7 @@ class Loop:
     is_subagent: bool = False
     """It runs within another loop of the same run."""
     port_check: PortCheck | None = None
+    given: LoopInput | None = None
     _replies: list[str] = field(default_factory=list)
     _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
     """By their names, the label and the result of the last model call and of each call since."""
@@ -261,8 +262,8 @@ class Loop:
         """
         outer, cut = _scope(), asyncio.Event()
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
-        is_first = not self._labels
-        if is_first and not self.has_begun(label, place):
+        given = None if self._labels else self.given
+        if not (self._labels or self.has_begun(label, place)):
             await check_replaced_steps(outer, self.name, has_key=bool(cast("list[JSON]", self.id)[1]))
         if self.port_check and (is_tool or is_effect):
             await self.port_check.before_effect(label, is_stored=self.has_begun(label, place))
@@ -314,7 +315,8 @@ class Loop:
             tool_input=model_output_digest(arguments),
             only_asks=only_asks,
             on_admitted=note_unsaved,
-            on_replayed=partial(check_input, self.name) if is_first else None,
+            turn_input=given.digest if given else "",
+            on_replayed=given.check if given else None,
             may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
         )
         async with end.calling(label, call_digest(label, outer.inside, {"loop": self.id, "place": place})) as name:
@@ -330,6 +332,8 @@ class Loop:
                 cut.set()
                 raise
             self._last_calls[name] = label, result
+            if given:
+                given.note_first_call(name)
             if call := self._open_calls.pop(name, None):
                 call.on_outcome(result)
             return result
@@ -629,8 +633,14 @@ def open_loop(
     input_digest = digest_of([repr(prompt), repr(outline(context))])
     is_subagent = any(each.scope in scope.chain for each in around)
     loop_id: list[JSON] = [kind, key, count]
-    check_details, port_check = partial(check_order, "details"), PortCheck(scope, name, loop_id, contestants)
-    loop = Loop(name, loop_id, scope, check_details, end, options, input_digest, is_subagent, port_check)
+    tasks = [task or asyncio.current_task(), *(each.caller for each in contestants), scope.run.main_task]
+    given, port_check = LoopInput(scope, name, tasks, input_digest), PortCheck(scope, name, loop_id, contestants)
+
+    def check_details(details: object) -> None:
+        given.add(details)
+        check_order("details", details)
+
+    loop = Loop(name, loop_id, scope, check_details, end, options, input_digest, is_subagent, port_check, given)
     note_durable_loop()
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))

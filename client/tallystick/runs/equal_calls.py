@@ -42,6 +42,7 @@ class Origin:
         outer_done: for an effect inside a step that follows a "no" of `done()`, that step's `MADE_FOR/SITE/WITHIN`.
         classes, run_classes: the classes in the arguments of the step and of a plain run; see `identity.classes_in`.
         in_handler: "1" for an effect that was made while an exception was being handled.
+        turn_input: as in `StepFunction`.
         left: a step of `within` that has ended since the last `done()`, so the code has left the blocks inside its own.
     """
 
@@ -60,16 +61,12 @@ class Origin:
     in_handler: str = ""
     given: str = ""
     tool_input: str = ""
+    turn_input: str = ""
     left: str = ""
 
     @property
     def outer_ids(self) -> list[str]:
         return self.outer.split(",") if self.outer else []
-
-    @property
-    def loop_input(self) -> str:
-        """The digest of the input of the framework's loop that made the call, or ""."""
-        return self.identity.partition("/")[2]
 
     @property
     def items(self) -> list[str]:
@@ -112,7 +109,7 @@ class Origin:
 
     def is_of_other_turn(self, identity: str) -> bool:
         """Return whether this call was made in a loop with both another key and another input."""
-        own, other = self.loop_input, identity.partition("/")[2]
+        own, other = self.identity.partition("/")[2], identity.partition("/")[2]
         return bool(own and other) and own != other and not self.has_identity(identity)
 
     def has_other_tool_input(self, tool_input: str) -> bool:

@@ -62,6 +62,7 @@ from tallystick.runs.identity import (
 from tallystick.runs.lasting import marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
 from tallystick.runs.lost_questions import call_with_answers
+from tallystick.runs.newest_outcomes import NewestOutcomes
 from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEYED, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
 from tallystick.runs.retry import RetryPolicy, mark_final
@@ -110,7 +111,7 @@ class Call:
         contestants, all_contestants: those of `Agent.first` that it is made in, without and with those of outer steps.
         began: its mark in the order of its scope.
         is_kept: a person has given it the name of another call.
-        has_other_input: it begins a stored turn of a framework's agent, which a changed step has given another input.
+        has_other_input: it begins a stored turn of a framework's agent, and a changed call may have changed its input.
         has_paused: its last attempt is known to have failed, and the pause after that is over.
         has_returned: the function of its step has returned, though the result may not be stored yet.
         has_raised_cancel: in a plain run, its function has raised `CancelledError` though nobody cancelled it.
@@ -263,6 +264,7 @@ class Replay:
         self.origins: Final = Origins(log)
         self.stored: Final = StoredCalls(log)
         self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
+        self.newest_outcomes: Final = NewestOutcomes()
         self.cause: Final = Origin(run_module=module, run_classes=classes).cause
         self.asked_in: Final[dict[str, list[Note]]] = {}
         self.control: Control | None = None
@@ -466,6 +468,8 @@ class Replay:
             self.questions.record_lost(call.key)
         if call.once_per and isinstance(error, Exception | None):
             caller.scope.record_end(call.name)
+        if self.stored.by_name and call.label != LIMIT and isinstance(error, Exception | None):
+            self.newest_outcomes.add(caller.scope, call.label, call.outcome_seq if call.has_outcome else math.inf)
         if call.effect and error is None:
             caller.scope.chain[0].failures.effect_ends(call.label, caller.handling)
         if self.control:
@@ -501,7 +505,8 @@ class Replay:
         place = caller.made_for, site, call.module, self._module, caller.within, outer
         effect = call.effect, call.identified_by, call.identity, outer_done
         in_handler = "1" if call.effect and caller.handling is not None else ""
-        origin = Origin(*place, *effect, classes, self._classes, in_handler, call.given, call.tool_input, caller.left)
+        inputs = call.given, call.tool_input, call.step.step.turn_input if call.step else ""
+        origin = Origin(*place, *effect, classes, self._classes, in_handler, *inputs, caller.left)
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
         wait = wait or scope.counts.next(f"{call.digest}:{count}")

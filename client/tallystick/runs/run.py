@@ -52,6 +52,7 @@ class Run:
         threads: the unfinished tasks of its pools, outside steps, each with the id of its thread; 0 before it has one.
         awaited_tasks: for the id of each thread that waits for a pool to shut down, that pool's unfinished tasks.
         tasks: those that the code of an async workflow has created.
+        main_task: that of such a workflow's function.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class Run:
         self.threads: Final[dict[object, int]] = {}
         self.awaited_tasks: Final[dict[int, set[PoolTask]]] = {}
         self.tasks: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
+        self.main_task: asyncio.Task[object] | None = None
         self.tasks_in_races: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
         self.cancels: Final = ThreadCancels()
         self.has_ended = False

@@ -23,7 +23,7 @@ from tallystick._rpc.older_nodes import needs_upgrade, upgrade_needed
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.candidates import is_of_program, is_unmarked_effect
-from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP, stored_label
+from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP
 from tallystick.runs.limit_block import AROUND, entry_digest
 from tallystick.runs.log import AgentLog, StoredStep
 from tallystick.runs.notes import BEGUN
@@ -238,9 +238,10 @@ class _DryExecution(Execution):
         others += [*await self._unreached_effects(), *self._unreached_questions()]
         repeated = tuple(each.short_name for each in at_risk)
         unchecked = tuple(dict.fromkeys(each.short_name for each in others))
-        new_call = await self._new_call(or_wait=bool(repeated))
-        if new_call and not (problem or repeated):
-            problem = await self._turn_after_changed_step()
+        has_turn_ahead = await self._has_turn_ahead()
+        new_call = await self._new_call(or_wait=bool(repeated) or has_turn_ahead)
+        if new_call and has_turn_ahead and not (problem or repeated):
+            problem = "a new call comes before a stored turn of an agent, which may get another input"
         return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)
 
     async def _note_hold(self, call: Call, _passed: Sequence[StoredCall], problem: str) -> None:
@@ -299,15 +300,10 @@ class _DryExecution(Execution):
             return f"its replay raises {error}"
         return ""
 
-    async def _turn_after_changed_step(self) -> str:
-        """Say if a stored turn of a framework's agent follows a step that the replay makes again, or return ""."""
-        unasked = await self._unasked()
-        labels = {stored_label(each.label) for each in self._new_calls() if is_of_program(self._scope, each.label)}
-        step = min((each for each in unasked if each.label in labels), key=lambda each: each.seq, default=None)
-        turns = (each for each in unasked if step and each.seq > step.seq and each.origin.loop_input)
-        if step is None or not any(self._replay.has_result(each.name) for each in turns):
-            return ""
-        return f"if {step.label} returns something else, a stored turn of an agent may get another input"
+    async def _has_turn_ahead(self) -> bool:
+        """Return whether the replay has stopped before a stored turn of a framework's agent."""
+        turns = (each for each in await self._unasked() if each.origin.turn_input and not each.origin.outer)
+        return any(self._replay.has_result(each.name) and not self._is_left_by_retry(each) for each in turns)
 
     async def _missing_price(self) -> str:
         """Say if a budget that the code declares can't count the run's model calls, or return ""."""

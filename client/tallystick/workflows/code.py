@@ -69,7 +69,7 @@ class Code:
             self.future = self._start_thread(function)
         else:
             hook(self._run.loop)
-            self.future = self.main = asyncio.create_task(self._awaited(function))
+            self.future = self.main = self._run.main_task = asyncio.create_task(self._awaited(function))
         self.future.add_done_callback(retrieve)
         EXECUTING.add(self.future)
         self.future.add_done_callback(EXECUTING.discard)

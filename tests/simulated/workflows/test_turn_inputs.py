@@ -20,12 +20,13 @@ from tests.simulated.workflows.test_deploys import (
 pytestmark = pytest.mark.slow
 
 
-async def turn(text, key=None):
+async def turn(text, name="bot", details=None):
     async def reply():
         return f"about {text}"
 
-    with open_loop("bot", key, prompt=text) as loop:
-        return await loop.call("model/bot", 1, reply, ONE_ATTEMPT)
+    with open_loop(name, prompt=text, task=asyncio.current_task()) as loop:
+        loop.check_order(details)
+        return await asyncio.create_task(loop.call(f"model/{name}", 1, reply, ONE_ATTEMPT))
 
 
 async def after_step(_agent):
@@ -39,7 +40,7 @@ async def test_a_strict_run_is_held_until_a_person_keeps_the_turn(cluster, clien
     assert "may get another input" in check.problem
     async with client.worker(deployed, strict=True):
         held = await is_held(run)
-        assert "think, and gives agent 'bot' another input" in held.detail
+        assert "gives agent 'bot' another input" in held.detail
         with pytest.raises(tallystick.Invalid, match="can't be repeated"):
             await run.resolve("repeat")
         await cluster.sleep(HOLD_S + 10)  # In this replay, the changed step is no longer new.
@@ -50,8 +51,74 @@ async def test_a_strict_run_is_held_until_a_person_keeps_the_turn(cluster, clien
     assert not (await run.info()).warnings
 
 
+async def after_added_step(_agent):
+    return await turn("old" if code.prompt == "old" else await think("new"))
+
+
+async def after_added_agent(_agent):
+    return await turn("old" if code.prompt == "old" else await turn("plan", "planner"))
+
+
+async def after_renamed_agent(_agent):
+    return await turn(await turn(code.prompt, f"{code.prompt} planner"))
+
+
+async def after_changed_sleep(agent):
+    await agent.sleep(1, key=code.prompt)
+    return await turn(code.prompt)
+
+
+async def after_parallel_steps(_agent):
+    return await turn(await asyncio.gather(think(code.prompt), think("other")))
+
+
+async def with_other_instructions(_agent):
+    return await turn("old", details=await think(code.prompt))
+
+
+async def in_race(agent):
+    async def handle():
+        text = "old" if code.prompt == "old" else await think("new")
+        return await agent.first(turn=turn(text), late=agent.sleep(3600))
+
+    return await asyncio.gather(handle())
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        after_added_step,
+        after_added_agent,
+        after_renamed_agent,
+        after_changed_sleep,
+        after_parallel_steps,
+        with_other_instructions,
+        in_race,
+    ],
+)
 @simulated()
-async def test_a_decision_lasts_for_later_replays(cluster, client):
+async def test_other_changes_before_a_turn_are_reported_and_held(cluster, client, body):
+    run = await before_deploy(client, body)
+    assert not (await client.check_runs(deployed))[0].is_safe
+    async with client.worker(deployed, strict=True):
+        assert "another input" in (await is_held(run)).detail
+
+
+@simulated()
+async def test_a_changed_step_before_a_new_turn_gives_no_warning(cluster, client):
+    async def body(_agent):
+        text = await think(code.prompt)
+        return text if code.prompt == "old" else await turn(text)
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        assert await run.result(timeout_s=60) == "about new"
+    assert not (await run.info()).warnings
+
+
+@pytest.mark.parametrize("changes_again", [False, True])
+@simulated()
+async def test_a_decision_lasts_until_the_next_change(cluster, client, changes_again):
     async def body(agent):
         reply = await after_step(agent)
         await agent.receive()
@@ -63,7 +130,10 @@ async def test_a_decision_lasts_for_later_replays(cluster, client):
         await run.resolve("keep")
         await cluster.sleep(30)
         await has_status(run, "waiting")
+        code.prompt = "newest" if changes_again else "new"
         await client.agent("a").send("go on")
+        if changes_again:
+            await run.resolve("keep", hold=(await is_held(run)).hold)
         assert await run.result(timeout_s=60) == "about old"
 
 

@@ -190,7 +190,8 @@ async def run_graph(
     saver = graph.checkpointer or TallystickSaver(agent.client, allowed_types=allowed_types)
     if not isinstance(saver, TallystickSaver):
         raise Invalid("compile the graph for run_graph without a checkpointer, or with a TallystickSaver")
-    chosen = merge_configs(graph.config, config).get("configurable", {}).get("thread_id")
+    settings = merge_configs(graph.config, config).get("configurable", {})
+    chosen = settings.get("thread_id")
     default = agent.name if key is None else f"{agent.name}/{key}"
     thread_id = default if chosen is None else str(chosen)
     options = LoopOptions(model_calls, tool_calls, price).inheriting()
@@ -199,7 +200,9 @@ async def run_graph(
     with open_loop(
         graph.get_name(), key, task=task, prompt=prompt, context=context, kind="LangGraph", options=options
     ) as loop:
-        loop.check_order([thread_id, sorted(graph.nodes), outline(context)])
+        # A config that a node passes on also has LangGraph's own entries, which differ each time.
+        own = {name: value for name, value in settings.items() if not name.startswith(("__", "checkpoint_"))}
+        loop.check_order([thread_id, sorted(graph.nodes), outline(context), outline(own)])
         if is_single_use := loop.is_subagent and chosen is None:
             thread_id = f"{agent.name}/{digest_of([scope.run.effect_seed, scope.run.name, scope.inside, loop.id])}"
         turn = _Turn(scope, loop, graph, saver, options, config, context, is_single_use=is_single_use)

@@ -547,7 +547,8 @@ def _details(ctx: RunContext[Any]) -> object:
     """Return what distinguishes runs with equal prompts. The instructions are known only at the first model call."""
     said = [getattr(part, "content", None) for message in ctx.messages for part in message.parts]
     instructions = [getattr(last, "instructions", None) for last in ctx.messages[-1:]]
-    return [said, instructions, ctx.model.model_name, _loops.outline(ctx.deps)]
+    conversation = ctx.conversation_id if OPEN_TURN.get() else None  # Otherwise it may be random.
+    return [said, instructions, ctx.model.model_name, _loops.outline(ctx.deps), conversation]
 
 
 def _last_calls(ctx: RunContext[Any]) -> list[ToolCallPart]:
