@@ -96,6 +96,7 @@ class Suspension:
         knows_cancel: the code has got the run's cancel, so that is no reason to wake it.
         patience_at_limits: adjusts the patience to the waits for permits. None keeps the run on its worker.
         end_futile_waits: ends the waits for which nothing would wake the run, and returns whether there were any.
+        is_ending: the function has ended, and the run stays on its worker until its last attempts have.
         parked: exists while the worker has lent its place to another run, and is done when it has a place again.
         wants_place: it is parked, and has a call to make.
         after_replay: is called once, when all of the code waits and has therefore made all its stored calls.
@@ -116,7 +117,7 @@ class Suspension:
         self.waits: Final[dict[Wait, asyncio.Future[BaseException]]] = {}
         self.calls = 0
         self.knows_cancel = False
-        self.is_handed_back = self.is_pressed = self.wants_place = False
+        self.is_handed_back = self.is_ending = self.is_pressed = self.wants_place = False
         self.waits_at_limits = 0
         self.parked: asyncio.Future[None] | None = None
         self.end_futile_waits: Callable[[], bool] | None = None
@@ -162,6 +163,11 @@ class Suspension:
         calls = self.calls + self._parallel_inner_calls - self._queued
         return self.waits_at_limits > 0 and calls == len(self.waits) and self.needs_worker
 
+    @property
+    def rests(self) -> bool:
+        """Whether all its calls wait or are held back, also those inside steps."""
+        return self.calls + self._parallel_inner_calls - self._queued <= self._held + len(self.waits)
+
     def unpark(self) -> None:
         """Give it a place on its worker again."""
         if self.parked:
@@ -180,6 +186,11 @@ class Suspension:
         self._inner_waits = set(filter(self._keeps_worker, self._inner_waits))
         self.unpark()
         self._changed()
+
+    def wind_down(self) -> None:
+        """Begin no further step either, but don't suspend the run, since it is about to end."""
+        self.is_ending = True
+        self.hand_back()
 
     def expect_cancel(self) -> None:
         """Let the node wake the run if it is suspended in one of its present waits, which a cancel has yet to reach."""
@@ -409,7 +420,7 @@ class Suspension:
             self._mark_decided()
         self._idle_timer, self._awake_looks = None, 0
         is_idle = 0 < self.calls - self._queued == self._held + len(self.waits) - len(self._inner_waits)
-        if is_idle and self.suspending is None and not (self.over.done() or self._on_hold):
+        if is_idle and self.suspending is None and not (self.over.done() or self._on_hold or self.is_ending):
             adjust = None if self.is_handed_back else self.patience_at_limits
             if (patience_s := adjust(self._patience_s) if adjust else self._patience_s) is not None:
                 self._idle_timer = self._loop.call_later(patience_s, self._check_idle)
