@@ -81,6 +81,7 @@ PUBLIC: Final[dict[str, dict[str, str]]] = {
         "tallystick.workflows.output": "EVENT_BYTES EVENT_DEPTH EVENT_PAYLOADS RUN_OUTPUT_BYTES EVENT_OVERHEAD_BYTES",
         "tallystick.workflows.delays": "STORED_PAUSE_S NEWER_CODE_S",
         "tallystick.workflows.cancellation": "THREAD_STEPS_S SLOW_REPLAY_S",
+        "tallystick.workflows.ending": "LAST_ATTEMPTS_S",
         "tallystick.workflows.store": "LONGEST_S",
         "tallystick.workflows.execution": "WAITING_S",
         "tallystick.workflows.decorator": "MAX_RECOVERIES",

@@ -23,7 +23,7 @@ import itertools
 import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
@@ -207,6 +207,9 @@ class Control(Protocol):
 
     async def resume_attempts(self, call: Call) -> int:
         """Wait for the rest of a pause that an earlier execution has stored, and return how many attempts failed."""
+
+    def attempting(self, call: Call) -> AbstractContextManager[None]:
+        """Keep the run from ending until the outcome of an attempt is stored. Refuse it if the function has ended."""
 
     async def attempt(self, call: Call, scope: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
         """Call the function of a step, and store its output before its result."""
@@ -632,21 +635,26 @@ class Replay:
         # A running step may be waiting for this one, or for the state that it has locked.
         admitted = self._gate.step(may_join=bool(scope.inside) or has_state)
         async with step.retry.limit.before(admitted, call, step_call.arguments) if step.retry.limit else admitted:
-            scope.run.check_running()
-            await self.notes.forget(call.to_forget)
-            call.to_forget.clear()
-            await self.notes.write()
-            return await self.log.step(
-                call.name,
-                effect,
-                repeats=repeats,
-                arguments=step_call.to_record() if keeps_arguments else None,
-                change=(lambda: changes) if has_state else None,
-                cause="" if step.once_per else call.cause,
-                # The answer to a begin has the key, and shows whether the state in memory is still the newest.
-                may_defer=not (step.once_per or step.takes_key or has_state or call.needs_origin),
-                shown=step_call.given,
-            )
+            with self.attempting(call):
+                scope.run.check_running()
+                await self.notes.forget(call.to_forget)
+                call.to_forget.clear()
+                await self.notes.write()
+                return await self.log.step(
+                    call.name,
+                    effect,
+                    repeats=repeats,
+                    arguments=step_call.to_record() if keeps_arguments else None,
+                    change=(lambda: changes) if has_state else None,
+                    cause="" if step.once_per else call.cause,
+                    # The answer to a begin has the key, and shows whether the state in memory is still the newest.
+                    may_defer=not (step.once_per or step.takes_key or has_state or call.needs_origin),
+                    shown=step_call.given,
+                )
+
+    def attempting(self, call: Call) -> AbstractContextManager[None]:
+        """Count the block as an attempt at a step, for which the end of a workflow waits."""
+        return self.control.attempting(call) if self.control else nullcontext()
 
     async def _call_function(self, call: Call, inner: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
         cancels = 0 if self.control else cancels_of_task()

@@ -12,6 +12,7 @@ claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, 
     delays.py          waits for the next attempt at a step, or for a worker with newer code
     suspension.py      gives up the worker when the code only waits
     cancellation.py    delivers a cancel at the same place in every execution
+    ending.py          lets the attempts in progress finish when the function has ended
     progress.py        knows how far a replay has to come before its cancel
     hold.py            holds a strict run whose replay has diverged
     new_errors.py      notices an error of changed code that a call in `finally` would hide

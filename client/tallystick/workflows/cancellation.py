@@ -239,9 +239,9 @@ class Cancellation:
         if self._jobs.pop(name) and not is_meant:
             logger.warning("run %s no longer waits for a thread that step %s has started", self._stored.id, name)
 
-    async def wait_for_threads(self, *, is_cleanup: bool = False) -> None:
+    async def wait_for_threads(self, *, is_cleanup: bool = False, since_s: float = 0) -> None:
         """Wait for the steps that work on threads. Cleanup waits only for those that began before the cancel."""
-        until_s = self._loop.time() + THREAD_STEPS_S
+        until_s = (since_s or self._loop.time()) + THREAD_STEPS_S
         while not self._suspension.over.done():
             waiting = {self._outermost.get(wait.call) for wait in self._suspension.waits}
             calls = [call for call, is_earlier in self._at_work.items() if is_earlier or not is_cleanup]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from typing import Final, cast
 from weakref import WeakSet
 
@@ -26,6 +26,7 @@ from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
 from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.delays import Delays
+from tallystick.workflows.ending import Ending
 from tallystick.workflows.late_spending import LateSpending
 from tallystick.workflows.new_errors import note_if_in_handler
 from tallystick.workflows.step_output import StepOutput
@@ -38,8 +39,6 @@ RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""
 _SURVEYS_AT_ONCE: Final = 16
 """Further blocks in one iteration of the event loop share a survey, so that a large `gather` doesn't stall the loop."""
-_STORING_S: Final = 30.0
-"""How long the end of a run waits for results that are being stored."""
 
 EDIT_CONTEXT: Final = "agent.edit_context"
 READ_CONTEXT: Final = "agent.read_context"
@@ -72,8 +71,7 @@ class WorkflowControl:
         self.late_spending: Final = LateSpending(stored, output, delays)
         self._late_cancels: dict[Call, asyncio.CancelledError] = {}
         """Under a budget, a step that has returned stores its result before its caller gets the run's cancel."""
-        self._storing: dict[Call, asyncio.Future[None]] = {}
-        """Under a budget, the steps that have returned and are storing their results."""
+        self.ending: Final = Ending(suspension, cancellation)
         self._overtaken: dict[str, WeakSet[object]] = {}
 
     @property
@@ -115,6 +113,7 @@ class WorkflowControl:
             note_if_in_handler(call)
             if self._cuts:
                 await self._cuts.withdraw_questions()
+            await self.ending.hold(call)
             await self._suspension.before_making(call.caller.scope)
 
     @asynccontextmanager
@@ -135,7 +134,11 @@ class WorkflowControl:
             call.has_paused = True
         return self._delays.failed_attempts(call)
 
+    def attempting(self, call: Call) -> AbstractContextManager[None]:
+        return self.ending.attempting(call)
+
     async def attempt(self, call: Call, scope: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
+        self.ending.enters(call, scope)
         self.late_spending.admit(scope, call.label)
         if (self._cancellation.is_delivered or call.has_lost) and is_of_program(scope, call.label):
             clear_cancels()  # A library in this step, such as Pydantic AI, would raise the cancel again.
@@ -150,8 +153,6 @@ class WorkflowControl:
                 result = await function()
         finally:
             await self._suspension.check_not_held(scope)
-        if self._stored.budgeted:
-            self._storing[call] = scope.run.loop.create_future()
         try:
             await self._output.flush(scope)
             await scope.run.replay.notes.write()
@@ -164,26 +165,17 @@ class WorkflowControl:
         await self._suspension.check_not_over()
         return result
 
-    async def wait_for_paid_results(self) -> None:
-        """Let the steps that have returned store their results, even if the code has left their tasks behind."""
-        if self._storing:
-            await asyncio.wait(self._storing.values(), timeout=_STORING_S)
-
-    def _end_attempt(self, call: Call) -> asyncio.CancelledError | None:
-        """Return the cancel that has waited for the end of this attempt, if any."""
-        if storing := self._storing.pop(call, None):
-            storing.set_result(None)
-        return self._late_cancels.pop(call, None)
-
     async def pause(self, call: Call, failed: int, error: str, pause_s: float) -> None:
-        if cancel := self._end_attempt(call):
+        if cancel := self._late_cancels.pop(call, None):
             raise cancel
         error = with_stored_path(error, self._store.calls.runtime.stored_path)
         await self._delays.store_pause(call, failed, error, pause_s)
         await self._wait_for_attempt(call, pause_s)
 
     async def call_was_made(self, call: Call, error: BaseException | None) -> None:
-        cancel = self._end_attempt(call)
+        cancel = self._late_cancels.pop(call, None)
+        if isinstance(error, Suspended) and not self._suspension.over.done():
+            await self.ending.hold(call)
         if isinstance(error, Unavailable | Undecided) and self._store.calls.is_source_of(error) is False:
             mark_ordinary(error)
         self._suspension.raise_if_lost(error)

@@ -191,6 +191,7 @@ class Execution:
             self._replay.skips_pauses = True
             self.suspension.press()
         self._last_kept = ""
+        self._ended_s = 0.0
         self.saves: Final = Saves(self._replay)
         self.overwrites: Final = Overwrites(stored.agent, self._replay.notes)
 
@@ -222,6 +223,11 @@ class Execution:
 
     def cancel(self) -> None:
         """Give the code the cancel that is stored: now, or once it has got its kept results."""
+        if self.suspension.is_ending:
+            if not self.cancellation.is_delivered:
+                self.control.ending.cancel()
+            self.cancellation.request()  # Threads get it in their calls.
+            return
         self._guard_replay()
         if self._waits_at_added_calls():  # Only a replay that knows of the cancel checks those calls.
             self.hand_back()
@@ -281,7 +287,7 @@ class Execution:
         """Return what takes its permits, when the code first uses a limit."""
         from tallystick.workflows.permits import WorkflowPermits
 
-        parts = self._scope, self.waits, self.suspension, self.cancellation
+        parts = self._scope, self.waits, self.suspension, self.cancellation, self.control.ending
         return WorkflowPermits(*parts, has_run_before=self._stored.has_run_before)
 
     def has_read(self, seq: int) -> None:
@@ -321,7 +327,9 @@ class Execution:
 
         async def make(call: Call) -> JSON:
             await self._replay.notes.write()
-            with self.suspension.in_step(inner, is_thread=caller.is_thread), inner.entered():
+            in_step = self.suspension.in_step(inner, is_thread=caller.is_thread)
+            with self._replay.attempting(call), in_step, inner.entered():
+                self.control.ending.enters(call, inner)
                 return await run(
                     call.name, functools.wraps(effect)(lambda *args, **kwargs: flushed(effect(*args, **kwargs)))
                 )
@@ -421,6 +429,7 @@ class Execution:
         self.cancellation.start(self._last_kept)
         ends: list[asyncio.Future[Any]] = [code, self.suspension.over]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        self._ended_s = self.run.loop.time()
         await self.cancellation.wait_for_tasks()
         if self.suspension.over.done():
             # Nothing can interrupt a thread that is in a step.
@@ -429,6 +438,7 @@ class Execution:
             raise Suspended
         await self.suspension.check_not_held(scope)
         await self._hold.end_earlier()
+        self.control.ending.begin(has_returned=not code.cancelled() and code.exception() is None)
         with self.control.in_users_code(), Unfreezing():
             return code.result()
 
@@ -463,10 +473,11 @@ class Execution:
         }
 
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
-        self.run.has_ended = True
         self.cancellation.progress.warn_of_early_loss()
-        await self.cancellation.wait_for_threads()  # The agent's next run must not overtake them.
-        await self.control.wait_for_paid_results()
+        await self.control.ending.wait(self._scope, self._ended_s)
+        await self.suspension.check_not_over()
+        self.run.has_ended = True
+        await self.cancellation.wait_for_threads(since_s=self._ended_s)  # The agent's next run must not overtake them.
         if notes := self._replay.notes.of_kind(DIVERGED):  # They have the run's warnings.
             for warning in turn_warnings(each.value for each in notes):
                 warn_once(warning)

@@ -19,6 +19,7 @@ from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
 from tallystick.v1 import permit_pb2 as pb
 from tallystick.workflows.cancellation import Cancellation
+from tallystick.workflows.ending import Ending
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension, Wait, only_waits
 from tallystick.workflows.values import Suspended
@@ -36,9 +37,17 @@ class WorkflowPermits(Permits):
     """The permits of one execution of a workflow. `scope` is that of its own code."""
 
     def __init__(
-        self, scope: Scope, waits: Waits, suspension: Suspension, cancellation: Cancellation, *, has_run_before: bool
+        self,
+        scope: Scope,
+        waits: Waits,
+        suspension: Suspension,
+        cancellation: Cancellation,
+        ending: Ending,
+        *,
+        has_run_before: bool,
     ) -> None:
         super().__init__(scope.run)
+        self._ending = ending
         self._scope, self._waits, self._suspension, self._cancellation = scope, waits, suspension, cancellation
         self._kept: dict[str, int] | None = None if has_run_before else {}
         self._loading = asyncio.Lock()
@@ -61,6 +70,13 @@ class WorkflowPermits(Permits):
             permit.number, permit.is_held = number, True
         if not self._kept:
             self._suspension.after_replay = None
+
+    async def take_for_blocks(self, call: Call) -> None:
+        try:
+            await super().take_for_blocks(call)
+        except Suspended:
+            await self._ending.hold(call)
+            raise
 
     async def take(self, permit: Permit, call: Call) -> None:
         await super().take(permit, call)
@@ -148,6 +164,7 @@ class WorkflowPermits(Permits):
         return {each.call: each.number for each in blocks if each.state == pb.PERMIT_STATE_HELD}
 
     async def _wait(self, permit: Permit, call: Call, look: Look, place: pb.PermitResponse | None, /) -> None:
+        self._ending.check(call)
         is_inside, is_behind_block = bool(call.caller.scope.inside), bool(place and place.is_behind_block)
         wait = Wait(
             call.name,
@@ -182,6 +199,7 @@ class WorkflowPermits(Permits):
             await look()
 
     async def _continue(self, call: Call) -> None:
+        self._ending.check(call)
         await self._suspension.before_making(call.caller.scope)
         if call.caller.is_thread:
             await self._cancellation.admit(call)

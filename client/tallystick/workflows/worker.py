@@ -332,7 +332,7 @@ class Worker:
 
     def _on_executed(self, task: asyncio.Task[None]) -> None:
         execution = self._executions.pop(task)
-        if execution.suspension.is_handed_back:
+        if execution.suspension.is_handed_back and not execution.suspension.is_ending:
             self._outdated_until_s = self._calls.runtime.clock() + _OUTDATED_S
         if test := UNDER_TEST.get():
             test.on_executed()
