@@ -24,7 +24,7 @@ RATE_GRANT_MS: Final = 1000
 """A permit of a `Limit` with a rate is void unless it is taken within this time."""
 
 PERMIT_THREAD_S: Final = 600
-"""How long an attempt that has failed or timed out keeps its permit for a thread that it has started."""
+"""How long a failed attempt keeps its permit for its threads, and a block that was left for its running steps."""
 
 PARKED_RUNS: Final = 1000
 """Runs that a worker keeps beyond its `concurrency` while they only wait for permits."""

@@ -1200,6 +1200,10 @@ class Agent:
         In a workflow, the block keeps its permit during waits and after a crash. Inside a step or a plain run, the
         permit ends with the lease.
 
+        If the code leaves the block while one of its steps is still in an attempt, as after a cancel or an error in
+        `asyncio.gather`, the permit is kept for that attempt for up to ten minutes. Attempts that begin later don't
+        have it, so use `asyncio.TaskGroup` in the block if the code continues after such an error.
+
         If a deploy adds the block around a run's stored effects and that run is cancelled, its `except` and `finally`
         blocks clean up without this permit. Any other new call in the block waits for it.
 

@@ -70,6 +70,8 @@ class Permit:
         is_shared: it is for a call of an adapter. Such calls directly inside it use it too, one at a time.
         borrower: the permit that is using its row.
         returned: is set when that permit is given up.
+        workers: for a block, the attempts that have begun in it and their threads, as long as they are at work.
+        deadline: frees the permit of a block that was left, if its workers take too long.
         cleanup_tasks: for a block that was added around cancelled work, the tasks that its cleanup has started.
     """
 
@@ -92,6 +94,8 @@ class Permit:
     is_shared: bool = False
     borrower: Permit | None = None
     returned: asyncio.Event | None = None
+    workers: set[object] = field(default_factory=set)
+    deadline: asyncio.TimerHandle | None = None
     cleanup_tasks: WeakSet[asyncio.Task[Any]] | None = None
 
     @property
@@ -138,6 +142,8 @@ class Permits:
         """The permits that open tools have freed for a wait, whether or not they have them again."""
         self._needed_again: set[Permit] = set()
         """The permits of the attempts in progress, which a replay would ask for once more."""
+        self._workers: dict[str, dict[object, list[Permit]]] = {}
+        """By the name of a step, its attempts and threads, each with the blocks that keep their permits for it."""
         self._spare_threads = spare_threads(run.loop)
         self.state_turns: Final = StateTurns()
         self._attempts, self._requests = KeyedLocks(), asyncio.Semaphore(_OPEN_REQUESTS)
@@ -167,6 +173,51 @@ class Permits:
             finally:
                 AROUND.set(permit.around)
                 self.release(permit)
+
+    @contextmanager
+    def keeping_blocks(self, call: Call) -> Iterator[None]:
+        """Let the blocks around an attempt keep their permits until it has ended, even if the code leaves them."""
+        self._add_worker(call.name, call)
+        try:
+            yield
+            for job in list(self._workers.get(call.name, ())):  # A step that returns means to leave its threads.
+                self._remove_worker(call.name, job)
+        finally:
+            self._remove_worker(call.name, call)
+
+    def keep_blocks_for(self, name: str, job: Future[object]) -> None:
+        """Do the same for work that the step with this name has given to a thread."""
+
+        def ended(_: object) -> None:
+            with suppress(RuntimeError):  # The client has been closed.
+                self._run.loop.call_soon_threadsafe(self._remove_worker, name, job)
+
+        self._add_worker(name, job)
+        job.add_done_callback(ended)
+
+    def _add_worker(self, name: str, worker: object) -> None:
+        for block in AROUND.get():
+            if block.owner is self and block.name.endswith(BLOCK) and block.limit.concurrency and not block.is_over:
+                block.workers.add(worker)
+                self._workers.setdefault(name, {}).setdefault(worker, []).append(block)
+
+    def _remove_worker(self, name: str, worker: object) -> None:
+        workers = self._workers.get(name, {})
+        for block in workers.pop(worker, ()):
+            block.workers.discard(worker)
+            if block.deadline and not block.workers:
+                self.release(block)
+        if not workers:
+            self._workers.pop(name, None)
+
+    def _stop_keeping(self, block: Permit) -> None:
+        if not self._run.has_ended and self._writer.fence.is_held:
+            self._run.replay.notes.warn(
+                f"a step still works {PERMIT_THREAD_S} seconds after its block was left, so it no longer counts for "
+                f"limit {block.limit.name!r}. Await the step inside the block, or start it after the block"
+            )
+        block.workers.clear()
+        self.release(block)
 
     async def take_for_blocks(self, call: Call) -> None:
         """Before a new call, take the permits of the blocks that the replay has entered without them."""
@@ -273,6 +324,12 @@ class Permits:
     def release(self, permit: Permit) -> None:
         """End the attempt or the block of a permit. If it is borrowed, it is freed when it comes back."""
         permit.is_over = True
+        if permit.workers:
+            permit.deadline = permit.deadline or self._run.loop.call_later(PERMIT_THREAD_S, self._stop_keeping, permit)
+            return
+        if permit.deadline:
+            permit.deadline.cancel()
+            permit.deadline = None
         self._needed_again.discard(permit)
         if self._lent.get(permit.name) is permit:
             del self._lent[permit.name]

@@ -22,8 +22,8 @@ import asyncio
 import itertools
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
@@ -652,9 +652,14 @@ class Replay:
                     shown=step_call.given,
                 )
 
-    def attempting(self, call: Call) -> AbstractContextManager[None]:
-        """Count the block as an attempt at a step, for which the end of a workflow waits."""
-        return self.control.attempting(call) if self.control else nullcontext()
+    @contextmanager
+    def attempting(self, call: Call) -> Iterator[None]:
+        """Count the block as an attempt at a step, for which a workflow's end and the permits around it wait."""
+        with (
+            self.control.attempting(call) if self.control else nullcontext(),
+            self.permits.keeping_blocks(call) if self.permits else nullcontext(),
+        ):
+            yield
 
     async def _call_function(self, call: Call, inner: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
         cancels = 0 if self.control else cancels_of_task()

@@ -220,6 +220,8 @@ class Cancellation:
             jobs = self._jobs.setdefault(name, {})
             jobs[job] = not self.is_delivered or self._outermost[name] in self._reached
             job.add_done_callback(jobs.pop)
+            if permits := self._scope.run.replay.permits:
+                permits.keep_blocks_for(name, job)
 
     def open_job(self, name: str) -> Future[object] | None:
         """Return unfinished work that the step with this name has given to a thread, if there is any."""

@@ -111,7 +111,7 @@ class WorkflowPermits(Permits):
             job.add_done_callback(lambda _: self._release_from_thread(permit))
         else:
             super().release(permit)
-            if ended := self._outlasted.pop(permit, None):
+            if not permit.workers and (ended := self._outlasted.pop(permit, None)):
                 ended.set()
 
     def _open_job(self, permit: Permit) -> Future[object] | None:

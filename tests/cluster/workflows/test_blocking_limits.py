@@ -284,3 +284,81 @@ def test_threads_can_enter_blocks_inside_steps_and_in_plain_runs(tmp_path, funct
     with tallystick.sync.connect(tmp_path / "store", timeout_s=60) as client:
         client.agent("a").run(function)
     assert _entered == ["block"] * 2
+
+
+_pushing, _may_end, _has_left = (threading.Event() for _ in range(3))
+
+
+def push():
+    _pushing.set()
+    assert _may_end.wait(WITHIN_S)
+
+
+plain_push = tallystick.step(push)
+
+
+@tallystick.step
+async def push_on_thread():
+    await asyncio.to_thread(push)
+
+
+@tallystick.step
+async def push_in_block():
+    async with tallystick.current_run().agent.limit(MUTEX):
+        await asyncio.to_thread(push)
+
+
+@tallystick.step
+async def start_pushing():
+    asyncio.get_running_loop().run_in_executor(None, push)
+
+
+@tallystick.workflow
+async def pushing(agent, shape):
+    pool = agent.executor(1)
+    try:
+        async with nullcontext() if shape == "inner block" else agent.limit(MUTEX):
+            match shape:
+                case "plain step":
+                    await asyncio.to_thread(plain_push)
+                case "pool":
+                    await asyncio.get_running_loop().run_in_executor(pool, plain_push)
+                case "async step":
+                    await push_on_thread()
+                case "inner block":
+                    await push_in_block()
+                case "background":
+                    await start_pushing()
+        await agent.receive()
+    finally:
+        pool.shutdown(wait=False)
+        _has_left.set()
+
+
+@tallystick.workflow
+async def entering(agent):
+    async with agent.limit(MUTEX):
+        return _may_end.is_set()
+
+
+@pytest.mark.parametrize("shape", ["plain step", "pool", "async step", "inner block", "background"])
+async def test_a_cancelled_block_keeps_its_permit_while_a_step_works_on_a_thread(tmp_path, shape):
+    async def has_waiter_or_result():
+        return await other.status() == "done" or any([not each.is_held async for each in client.permits(MUTEX)])
+
+    for event in (_pushing, _may_end, _has_left):
+        event.clear()
+    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client, client.worker(pushing, entering):
+        try:
+            run = await client.agent("a").start(pushing, shape)
+            await until(_pushing.is_set)
+            if shape == "background":  # Nothing waits for the thread of a step that has returned.
+                assert not await client.agent("b").run(entering)
+                return
+            await run.cancel()
+            await until(_has_left.is_set)
+            other = await client.agent("b").start(entering)
+            await until(has_waiter_or_result)
+        finally:
+            _may_end.set()
+        assert await other.result()

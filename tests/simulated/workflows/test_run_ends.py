@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
 import tallystick
+from tallystick.runs import permits
 from tallystick.workflows import ending
 from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
 
 PAIR = tallystick.Limit("pair", concurrency=2)
+MUTEX = tallystick.Limit("mutex", concurrency=1)
 
 
 async def work(name, seconds):
@@ -210,3 +213,38 @@ async def test_a_stopping_worker_gives_the_last_steps_its_grace(cluster, client,
     assert (await run.status() == "failed") == (status == "failed")
     async with client.worker(failing):
         await has_status(run, "failed")
+
+
+@tallystick.workflow
+async def locking(agent, shape):
+    if shape == "other":
+        async with agent.limit(MUTEX):
+            await note("other")
+        return
+    with suppress(OSError if shape == "caught" else ()):
+        async with agent.limit(MUTEX):
+            await asyncio.gather(fail_once(), mail(seconds=3))
+    await agent.sleep(1000)
+
+
+@pytest.mark.parametrize("shape", ["caught", "uncaught"])
+@simulated()
+async def test_a_block_that_an_error_leaves_keeps_its_permit_for_its_steps(cluster, client, shape):
+    async with client.worker(locking):
+        await client.agent("ann").start(locking, shape)
+        await has_happened("mail begins")
+        await (await client.agent("bob").start(locking, "other")).result(timeout_s=10)
+    assert happened == ["mail begins", "failed", "mail ends", "other"]
+
+
+@simulated()
+async def test_a_block_that_was_left_keeps_its_permit_only_for_a_time(cluster, client, monkeypatch):
+    monkeypatch.setattr(permits, "PERMIT_THREAD_S", 1)
+    async with client.worker(locking):
+        run = await client.agent("ann").start(locking, "caught")
+        await has_happened("mail begins")
+        await (await client.agent("bob").start(locking, "other")).result(timeout_s=10)
+        await has_status(run, "waiting")
+        (warning,) = (await run.info()).warnings
+    assert happened[2:] == ["other", "mail ends"]
+    assert "no longer counts for limit 'mutex'" in warning
