@@ -41,6 +41,25 @@ def suggested_call(held):
 class DeployedQuestions:
     """Further tests for `LoopChecks`, whose `say` also takes the agent's name."""
 
+    def test_a_turn_that_follows_a_changed_step_gets_its_cancel_without_delay(self):
+        SCRIPTS["return"] = SCRIPTS["return another"] = [[("refund", 5)]]
+
+        async def turn(prompt):
+            await self.say(await think(prompt))
+
+        async def scenario(cluster, client):
+            deploy(partial(turn, "return"))
+            async with client.worker(replayed):
+                await has_status(run := await client.agent("ann").start(replayed), "waiting")
+                deploy(partial(turn, "return another"))
+                await answer_all(cluster, client, value=True)
+                await is_held(run)
+                await run.cancel()
+                with pytest.raises(tallystick.RunCancelled):
+                    await run.result(timeout_s=20)
+
+        simulate(scenario)
+
     def test_an_approval_does_not_serve_a_turn_to_which_a_changed_step_gives_another_input(self):
         SCRIPTS["return"] = SCRIPTS["return another"] = [[("refund", 5)]]
 

@@ -27,6 +27,7 @@ from tallystick.runs.notes import CANCELLED, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import POOL_TASK, PoolTask, end_of
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.code import Code
@@ -487,7 +488,14 @@ class Cancellation:
             return bool(progress.lacks_wait() or progress.unasked_call() or not self._stored.recoveries)
         # The steps of a background task, such as a heartbeat, could take as long again as they did at first.
         unasked = progress.unasked_effect() if self._code.is_main_in_call else progress.unasked_call()
+        if unasked and not (progress.unasked_effect() or progress.lacks_wait()) and self._was_replaced(unasked):
+            return self._code.may_continue()  # A framework's tasks won't come back to a step whose arguments changed.
         return bool(unasked or progress.lacks_wait()) and self.may_continue()
+
+    def _was_replaced(self, stored: StoredCall) -> bool:
+        """Return whether the code has got a later outcome of the same function."""
+        replay = self._scope.run.replay
+        return not stored.origin.outer and replay.newest_outcomes.has_later_call(stored)
 
     def may_continue(self) -> bool:
         """Return whether a task may be on its way to a call. Those of a framework count unless a call is new."""
