@@ -71,7 +71,7 @@ class WorkflowControl:
         self.late_spending: Final = LateSpending(stored, output, delays)
         self._late_cancels: dict[Call, asyncio.CancelledError] = {}
         """Under a budget, a step that has returned stores its result before its caller gets the run's cancel."""
-        self.ending: Final = Ending(suspension, cancellation)
+        self.ending: Final = Ending(suspension, cancellation, has_budget=bool(stored.budgeted))
         self._overtaken: dict[str, WeakSet[object]] = {}
 
     @property

@@ -245,11 +245,12 @@ def workflow(
     own agent then return what they returned before, and its writes to the agent are not repeated. Put everything else
     that has an effect or can change, such as a call of a model, into a `tallystick.step`.
 
-    If the function fails or returns while steps are still in an attempt, as the siblings of a failed step in
-    `asyncio.gather` are, the run ends only when these attempts have stored their results and usage. They may still make
-    calls of their own, but no other call or attempt begins. A step that only waits, such as for a person or a permit,
-    doesn't delay the end. A cancel or the run's `timeout` interrupts the async steps without changing the run's
-    outcome. After ten minutes they are interrupted too, and the run gets a warning.
+    If the function fails while steps are still in an attempt, as the siblings of a failed step in `asyncio.gather` are,
+    the run ends only when these attempts have stored their results and usage. The same goes for a function that
+    returns, if the run has a budget or uses limits. The attempts may still make calls of their own, but no other call
+    or attempt begins. A step that only waits, such as for a person or a permit, doesn't delay the end. A cancel or the
+    run's `timeout` interrupts the async steps without changing the run's outcome. After ten minutes they are
+    interrupted too, and the run gets a warning.
 
     Example:
         @tallystick.workflow

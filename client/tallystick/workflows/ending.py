@@ -29,8 +29,8 @@ _LOOK_AGAIN_S: Final = 0.1
 class Ending:
     """The attempts in progress of one execution, each from before its begin until its outcome is stored."""
 
-    def __init__(self, suspension: Suspension, cancellation: Cancellation) -> None:
-        self._suspension, self._cancellation = suspension, cancellation
+    def __init__(self, suspension: Suspension, cancellation: Cancellation, *, has_budget: bool) -> None:
+        self._suspension, self._cancellation, self._has_budget = suspension, cancellation, has_budget
         self._tasks: dict[Call, asyncio.Task[Any]] = {}
         self._scopes: dict[Call, Scope] = {}
         self._cancelled: set[asyncio.Task[Any]] = set()
@@ -89,6 +89,8 @@ class Ending:
     async def wait(self, scope: Scope, ended_s: float) -> None:
         """Wait for the attempts that do more than wait. `ended_s` is the loop's time at the function's end."""
         over = self._suspension.over
+        if self._has_returned and not (self._has_budget or scope.run.replay.permits):
+            return  # Nothing counts its steps, and no retry repeats them. One may be endless, as a heartbeat is.
         while not over.done() and (call := next(filter(self._is_at_work, self._tasks), None)):
             if scope.run.loop.time() >= ended_s + LAST_ATTEMPTS_S:
                 scope.run.replay.notes.warn(

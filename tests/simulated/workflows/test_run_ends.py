@@ -97,12 +97,16 @@ async def failing(agent, shape):
     await asyncio.gather(*siblings[shape](), *([] if shape == "inner gather" else [fail_once()]))
 
 
-@tallystick.workflow
-async def returning(agent, shape):
+async def leaving_a_task(agent, shape):
     sibling = {"mail": mail_and_more, "endless": lambda: mail(seconds=10_000), "question": ask_inside}[shape]
+    tallystick.usage(dollars=0)  # A budget warns about a figure that is never reported.
     tasks = [asyncio.create_task(each) for each in (sibling(), agent.sleep(1))]
     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     happened.append("returned")
+
+
+returning = tallystick.workflow(name="returning", budget={"dollars": 100})(leaving_a_task)
+returning_without_budget = tallystick.workflow(leaving_a_task)
 
 
 @tallystick.workflow
@@ -171,6 +175,13 @@ async def test_a_run_that_has_returned_finishes_its_step_and_warns_of_the_next(c
         assert (await run.info()).usage == {"dollars": 1}
     assert happened == ["mail begins", "returned", "mail ends"]
     assert "has returned before its call of" in caplog.text
+
+
+@simulated()
+async def test_a_run_without_a_budget_or_limits_returns_at_once(cluster, client):
+    async with client.worker(returning_without_budget):
+        await (await client.agent("ann").start(returning_without_budget, "endless")).result(timeout_s=5)
+    assert happened == ["mail begins", "returned"]
 
 
 @simulated()
