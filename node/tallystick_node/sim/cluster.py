@@ -187,6 +187,9 @@ class SimCluster(Clients):
 
         An error has the timeline's report as a note: the seed, the faults, the clients' calls and the nodes' logs.
 
+        Idle time isn't skipped during `delay` or `lose`, or while a clock is wrong or a disk is slow or stuck, so such
+        a scenario takes longer.
+
         Args:
             within_s: limit of its virtual time. By default it is an hour, not counting time that is skipped while the
                 end of a lease, or a timer more than a minute away, is still to come.
