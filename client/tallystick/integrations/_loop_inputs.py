@@ -1,7 +1,7 @@
 """Notice that a deploy has given a stored turn of a framework's agent an input that may mean something else.
 
-A turn is found by its place, so its prompts may change. But if the input changes after a call that was made anew, that
-call may have chosen another order or customer, and the turn's stored calls would still be about the earlier one.
+A turn is found by its place, so its prompts may change. But if the input changes after a new or changed call, that call
+may have chosen another order or customer, and the turn's stored calls would still be about the earlier one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Remember how new the outcomes are that the code has got, to tell whether a stored call now follows a newer one."""
+"""Remember how new the outcomes are that the code has got, which shows whether a stored call follows a newer one."""
 
 from __future__ import annotations
 
