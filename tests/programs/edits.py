@@ -7,13 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from itertools import combinations
 from random import Random
 
+from tallystick import Invalid
 from tests.programs.program import Block, Statement, text
 from tests.programs.reference import Broken
 from tests.programs.world import World
 
 _ENTERED = ("nested", "child", "equal_child")
+_EFFECTS = ("keyed", "once", "once_unkeyed")
 
 
 def with_payments(program: Block) -> Block:
@@ -55,6 +58,25 @@ def check_repeats(program: Block, world: World, *, is_workflow: bool) -> None:
                 raise Broken(f"silent: {site} happened twice without a warning")
             if is_workflow and "child" not in effect.agent:
                 raise Broken(f"strict: {site} happened twice")
+
+
+def is_due_refusal(error: BaseException | None, earlier: Block, program: Block) -> bool:
+    """Return whether a strict run has refused an edit that moves an effect of a step in front of its question."""
+    is_refusal = isinstance(error, Invalid) and "no longer reaches the question" in str(error)
+    return is_refusal and bool(_effects_before_questions(program) - _effects_before_questions(earlier))
+
+
+def _effects_before_questions(program: Block) -> set[tuple[int, int]]:
+    steps = (each for each in _statements(program) if each.kind == "nested")
+    pairs = (pair for step in steps for pair in combinations(_statements(step.blocks[0]), 2))
+    return {(one.number, other.number) for one, other in pairs if one.kind in _EFFECTS and other.kind.startswith("ask")}
+
+
+def _statements(block: Block) -> Iterator[Statement]:
+    for each in block:
+        yield each
+        for inner in each.blocks:
+            yield from _statements(inner)
 
 
 def _watched(block: Block, *, is_workflow: bool) -> Iterator[str]:

@@ -15,7 +15,7 @@ from tallystick import Client, RunCancelled, StepStatus
 from tallystick._model.question_names import is_hold
 from tallystick.testing import SimCluster
 from tests.programs.deploys import DeployedProcess, Deploys
-from tests.programs.edits import check_repeats, edited, with_payments
+from tests.programs.edits import check_repeats, edited, is_due_refusal, with_payments
 from tests.programs.execution import FAILURES, Place, caught, execute, outcome_of
 from tests.programs.memory_cluster import MemoryCluster
 from tests.programs.process import CLEANUP, RUN_ID, Body, CheckProcess, Process, WorkerProcess, workflow
@@ -172,7 +172,7 @@ class _Histories:
                 await client.agent(AGENT).start(workflow, id=RUN_ID)
             for _ in range(_STARTS_MOST):
                 process, error = await self._start(_body(program), dies_at, kind)
-                if not isinstance(error, RunCancelled | None):
+                if not (isinstance(error, RunCancelled | None) or is_due_refusal(error, first, program)):
                     raise Broken(f"error: the run raised {error!r}")
                 check_repeats(first, self._world, is_workflow=is_workflow)
                 await asyncio.sleep(_LANDING_S)
