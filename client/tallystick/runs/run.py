@@ -52,6 +52,7 @@ class Run:
         threads: the unfinished tasks of its pools, outside steps, each with the id of its thread; 0 before it has one.
         awaited_tasks: for the id of each thread that waits for a pool to shut down, that pool's unfinished tasks.
         tasks: those that the code of an async workflow has created.
+        tasks_in_steps: the tasks of pools that are calling a step, which needs the event loop.
         main_task: that of such a workflow's function.
     """
 
@@ -76,6 +77,7 @@ class Run:
         self.threads: Final[dict[object, int]] = {}
         self.awaited_tasks: Final[dict[int, set[PoolTask]]] = {}
         self.tasks: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
+        self.tasks_in_steps: Final[list[PoolTask | None]] = []
         self.main_task: asyncio.Task[object] | None = None
         self.tasks_in_races: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
         self.cancels: Final = ThreadCancels()
@@ -118,10 +120,14 @@ class Run:
             with exit_as_error(call.step.label) if self.is_async_workflow else nullcontext():
                 return call.run_plain(inner, filled)
 
-        caller = scope.caller(is_thread=True)
-        result = run_with_callbacks(
-            self.loop, self.submit, lambda here: self._call(caller, call, cast("Invoke", here(invoke)))
-        )
+        caller, task = scope.caller(is_thread=True), POOL_TASK.get()
+        self.tasks_in_steps.append(task)
+        try:
+            result = run_with_callbacks(
+                self.loop, self.submit, lambda here: self._call(caller, call, cast("Invoke", here(invoke)))
+            )
+        finally:
+            self.tasks_in_steps.remove(task)
         return call.step.types.convert("return", result)
 
     async def call_async(self, scope: Scope, call: StepCall) -> object:

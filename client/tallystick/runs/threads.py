@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -23,6 +24,12 @@ P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
 
 _REMEDY: Final = "Use `agent.executor()` as the pool, or `asyncio.to_thread` in async code"
+
+_BLOCKS_LOOP: Final = (
+    "async code waits for a pool whose tasks call steps, which would block the event loop that they need. Await each "
+    "task inside the block, with `await asyncio.wrap_future(pool.submit(...))`, or use `asyncio.to_thread`"
+)
+_LOOK_AGAIN_S: Final = 0.001
 
 HAS_LIMITED_STEPS: Final = threading.Event()
 """Set once the program has declared a limited step. Its runs then need `spare_threads.py` from their start."""
@@ -118,6 +125,11 @@ class RunExecutor(ThreadPoolExecutor):
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Take no further tasks. A workflow that waits here is suspended if the tasks only wait."""
         scope, thread = CURRENT.get(), threading.get_ident()
+        if wait and _would_block_steps(self._unfinished):
+            super().shutdown(wait=False, cancel_futures=True)
+            if sys.exception() is None:  # Otherwise that error ends the code, and the run waits for the steps.
+                raise RuntimeError(_BLOCKS_LOOP)
+            return
         if not wait or scope is None or scope.inside or not scope.run.workflow or running_loop():
             super().shutdown(wait, cancel_futures=cancel_futures)
             return
@@ -155,13 +167,33 @@ class RunExecutor(ThreadPoolExecutor):
             forget()
             raise
         future.add_done_callback(forget)
-        if scope is not None and scope.run.workflow:  # A pool offers no way to choose the class of its futures.
-            vars(future)["result"] = partial(cancels.result, future.result)
-            if scope.inside:
+        if scope is not None:  # A pool offers no way to choose the class of its futures.
+            result = partial(cancels.result, future.result) if scope.run.workflow else future.result
+            vars(future)["result"] = partial(self._result, task, future.done, result)
+            if scope.run.workflow and scope.inside:
                 add_job = cast("Any", scope.run.execution).cancellation.add_job
                 with suppress(RuntimeError):  # The client has been closed.
                     scope.run.loop.call_soon_threadsafe(add_job, scope.inside, future)
         return future
+
+    def _result(
+        self, task: PoolTask, is_done: Callable[[], bool], result: Callable[..., ResultT], timeout: float | None = None
+    ) -> ResultT:
+        if timeout is None and not is_done() and _would_block_steps(self._unfinished, task):
+            raise RuntimeError(_BLOCKS_LOOP)
+        return result(timeout)
+
+
+def _would_block_steps(unfinished: set[PoolTask], awaited: PoolTask | None = None) -> bool:
+    """On a run's event loop, wait for one task of a pool or for all. Return True as soon as one calls a step."""
+    scope = CURRENT.get()
+    if scope is None or running_loop() is not scope.run.loop:
+        return False
+    while awaited in unfinished if awaited else unfinished:
+        if not unfinished.isdisjoint(scope.run.tasks_in_steps.copy()):
+            return True
+        time.sleep(_LOOK_AGAIN_S)
+    return False
 
 
 @contextmanager

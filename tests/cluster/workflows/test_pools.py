@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import logging
 import threading
 from concurrent import futures
+from contextlib import nullcontext
 
 import pytest
 
@@ -261,3 +263,34 @@ def test_a_report_outside_workflows_gets_no_warning(client, agent, caplog):
         report_on_thread("thread", "usage")
         agent.run(plain_run)
     assert "tallystick.usage" not in caplog.text
+
+
+@tallystick.step(attempts=1)
+def fail_first(item):
+    if not item:
+        raise ConnectionError
+    until_sync(lambda: "left the block" in effects)
+
+
+@tallystick.workflow
+async def pool_on_the_loop(agent, shape):
+    try:
+        with agent.executor(2) as pool:
+            if shape == "gather":
+                await asyncio.gather(*(asyncio.wrap_future(pool.submit(fail_first, each)) for each in (1, 0)))
+            elif shape == "submit":
+                pool.submit(record, 1)
+            else:
+                return list(pool.map(record if shape == "map" else abs, [-1, -2]))
+    finally:
+        effects.append("left the block")
+
+
+@pytest.mark.parametrize(
+    ("shape", "error"), [("gather", ConnectionError), ("submit", RuntimeError), ("map", RuntimeError), ("plain", None)]
+)
+async def test_async_code_never_blocks_the_steps_of_its_pool(folder, shape, error):
+    effects.clear()
+    async with tallystick.connect(folder, timeout_s=60) as client:
+        with pytest.raises(error) if error else nullcontext():
+            assert await client.agent(f"loop-{shape}").run(pool_on_the_loop, shape) == [1, 2]
