@@ -49,6 +49,8 @@ class LoopInput:
             return
         since_seq = (kept.seq or math.inf) if kept else turn.seq
         follows_new_call = replay.newest_outcomes.of_tasks(self._scope, self._tasks) > since_seq
+        if not kept and may_have_handled_error(self._scope, turn):  # The call that had failed may be in any task.
+            follows_new_call = True
         if not (follows_new_call or (not kept and replay.stored.may_have_unasked_before(self._scope, turn.seq))):
             return
         with self._scope.order.looking():

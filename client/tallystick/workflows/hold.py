@@ -222,9 +222,11 @@ class Hold:
     ) -> str:
         """Return the reason for a hold, and what a person can do about it."""
         if call.has_other_input:
+            retried = "cancel the run and start a new one. To let a retry take another way, give each turn a key"
+            otherwise = retried if self._stored.retries else "deploy the earlier code again, or cancel the run"
             return (
                 f"in its replay {problem}. If both inputs mean the same, continue with `{command} keep`. Otherwise, "
-                "deploy the earlier code again, or cancel the run"
+                f"{otherwise}"
             )
         can_keep = bool(keepable)
         keep = f"keep --call {_suggested(call, keepable)}" if self._needs_name(passed) else "keep"

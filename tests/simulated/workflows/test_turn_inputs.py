@@ -193,3 +193,28 @@ async def test_other_changes_keep_the_turn(cluster, client, body):
     async with client.worker(deployed, strict=True):
         assert await run.result(timeout_s=60) in ("about old", "about old: order", "about True")
     assert not (await run.info()).warnings
+
+
+@tallystick.step(attempts=1)
+async def book():
+    if code.prompt == "old":
+        raise ConnectionError
+
+
+@tallystick.workflow(strict=True)
+async def apologizes(_agent):
+    try:
+        await asyncio.gather(book(), think("other"))
+    except ConnectionError:
+        await turn("sorry")
+        raise
+    return await turn("tickets")
+
+
+@simulated()
+async def test_a_retry_is_held_before_it_takes_the_turn_that_handled_its_error(cluster, client):
+    async with client.worker(apologizes):
+        await has_status(run := await client.agent("a").start(apologizes), "failed")
+        code.prompt = "new"
+        await run.retry()
+        assert "give each turn a key" in (await is_held(run)).detail
