@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, NamedTuple, TypeAlias
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from tallystick._client import Client
 from tallystick._model.json import JSON, check_text
 from tallystick._shared.calls import calls_of
+from tallystick.errors import NotFound
 from tallystick.history.earlier_attempt import pinned_key
 from tallystick.http.read_queue import ReadQueue
 from tallystick.http.watches import Watches
@@ -22,6 +24,9 @@ from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, run_info
 
 OnProgress: TypeAlias = Callable[[workflow_pb2.RunInfo, int], Awaitable[None]]
 """Gets a run, and the seq up to which its output has been yielded."""
+
+_CHECKED_RUNS: Final = 1000
+"""A user may not retry a team with more unfinished runs than this, since each has to be read."""
 
 
 class _FollowedRun(RunHandle[Any]):
@@ -89,8 +94,15 @@ class Store:
         return (await self.run_reads.run(lambda: self._workflows.get(agent, run_id, is_brief=True))).run
 
     async def has_cleaned_up(self, agent: str, run_id: str) -> bool:
-        """Return whether a failed run has made an effect after its error, which may have undone its earlier steps."""
-        return bool(await self._workflows.cleanup(agent, run_id))
+        """Return whether a failed run, or a child that is retried with it, has made an effect after its error."""
+        names = [(agent, run_id)]
+        for name in names:
+            with suppress(NotFound):
+                failure = await self._workflows.failure(*name)
+                names += [(each[0], each[1]) for key in ("children", "unawaited") for each in failure.get(key, ())]
+                if failure.get("cleanup") or len(names) > _CHECKED_RUNS:
+                    return True
+        return False
 
     async def open_runs(self, prefix: str) -> list[OpenRun]:
         """Return the runs of the agents with a prefix that have not ended, newest first."""

@@ -63,7 +63,7 @@ class Failures:
         self._last_calls[id(handling)] = (handling, self._calls, label)
 
     def effect_ends(self, label: str, handling: BaseException | None) -> None:
-        """Record that an effect has returned its result."""
+        """Record that an effect has returned its result, or has failed during a cleanup."""
         self._last_effects[id(handling)] = (handling, self._calls, label)
 
     def effect_while_handling(self, error: BaseException) -> str:

@@ -473,7 +473,9 @@ class Replay:
             caller.scope.record_end(call.name)
         if self.stored.by_name and call.label != LIMIT and isinstance(error, Exception | None):
             self.newest_outcomes.add(caller.scope, call.label, call.outcome_seq if call.has_outcome else math.inf)
-        if call.effect and error is None:
+        is_effect = call.effect or call.once_per is not None or self.reads_key(call.label)
+        # A cleanup that has failed may have had its effect too.
+        if is_effect and (error is None or (isinstance(error, Exception) and caller.handling is not None)):
             caller.scope.chain[0].failures.effect_ends(call.label, caller.handling)
         if self.control:
             self.control.call_ends(call, error)

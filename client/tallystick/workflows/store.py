@@ -270,7 +270,7 @@ class WorkflowStore:
         return None
 
     async def retry(self, agent: str, run_id: str, retries: int) -> None:
-        cleanup = await self.cleanup(agent, run_id)
+        cleanup = (await self.failure(agent, run_id)).get("cleanup")
         request = workflow_pb2.RetryRunRequest(agent=self.ref(agent), id=run_id, retries=retries)
         if (await self.write(lambda stub: stub.RetryRun, request)).has_later_writes:
             logger.warning(_LATER_WRITES, agent, run_id)
@@ -283,13 +283,13 @@ class WorkflowStore:
                 cleanup,
             )
 
-    async def cleanup(self, agent: str, run_id: str) -> str:
-        """Return the name of an effect that a failed run made while it handled its error, or ""."""
+    async def failure(self, agent: str, run_id: str) -> dict[str, Any]:
+        """Return what a failed run has stored about its error, such as an effect that followed it. Otherwise {}."""
         run = (await self.get(agent, run_id)).run
         if STATUSES[run.status] is RunStatus.FAILED:
             with suppress(Refused):  # A caller may retry a run without being able to read a large error.
-                return str(cast("dict[str, Any]", await self.load(run.result)).get("cleanup", ""))
-        return ""
+                return cast("dict[str, Any]", await self.load(run.result))
+        return {}
 
     async def _continued_arguments(self, request: workflow_pb2.StartRunRequest, plain: bytes) -> bytes | None:
         """Return the stored arguments of an unfinished run that 0.3.0 has started with this unescaped text."""

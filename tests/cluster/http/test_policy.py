@@ -31,6 +31,8 @@ async def pay(order):
 async def turn(agent, text, note="", language="en"):
     if text == "pay":
         await pay(17)
+    if text == "delegate":
+        await (await agent.client.agent("staff").start(turn, "undo")).result()
     if text == "undo":
         try:
             raise ConnectionError("internal error")
@@ -176,11 +178,12 @@ async def test_she_retries_only_what_she_may_start_and_has_a_limit_of_open_runs(
         await client.agent(NAME).start(payout, id="payout")
         await client.agent(NAME).start(turn, "fail", note="of the staff", id="staff")
         await client.agent(NAME).start(turn, "undo", id="saga")
-        await http.get(f"{CHAT}/runs/saga?wait_s=60")
+        await client.agent(NAME).start(turn, "delegate", id="team")
+        await http.get(f"{CHAT}/runs/team?wait_s=60")
         await say(http, "1", "fail")
         await say(http, "2", "fail")
         await http.get(f"{CHAT}/runs/2?wait_s=60")
-    for run_id, status in (("payout", 403), ("staff", 403), ("saga", 403), ("1", 204)):
+    for run_id, status in (("payout", 403), ("staff", 403), ("saga", 403), ("team", 403), ("1", 204)):
         assert (await http.post(f"{CHAT}/runs/{run_id}/retry")).status_code == status
 
     await client.agent("chat/anna/1").start(turn, "Hello")

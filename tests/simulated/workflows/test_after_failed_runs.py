@@ -160,3 +160,53 @@ async def test_a_call_that_followed_the_error_is_kept_only_by_name(cluster, clie
         await run.resolve("keep", call=held.detail.split("`")[1].partition("--call ")[2], hold=held.hold)
         await run.result(timeout_s=60)
     assert happened == ["bob", "mended", "ann"]
+
+
+@tallystick.step(identified_by="order")
+async def notify(order, text, *, effect_key):
+    pass
+
+
+@tallystick.step(name="refund", once_per="order")
+async def refund_once(order, *, effect_key):
+    pass
+
+
+@tallystick.step
+async def refund_with_read_key(order):
+    assert tallystick.current_run().effect_key
+
+
+@tallystick.step(attempts=1)
+async def refund_without_reply(order, *, effect_key):
+    raise TimeoutError
+
+
+CLEANUPS = {
+    "once": refund_once,
+    "read key": refund_with_read_key,
+    "lost reply": refund_without_reply,
+    "notice": lambda order: notify(order, "delayed"),
+}
+
+
+@tallystick.workflow(strict=True)
+async def ships(agent, cleanup):
+    try:
+        await draft("new" if "mended" in happened else "old", "ann")
+    except ValueError:
+        await CLEANUPS[cleanup](7)
+        raise
+    await notify(7, "confirmed")
+
+
+@pytest.mark.parametrize("cleanup", CLEANUPS)
+@simulated()
+async def test_a_retry_knows_of_each_kind_of_cleanup(cluster, client, caplog, cleanup):
+    async with client.worker(ships):
+        await has_status(run := await client.agent("a").start(ships, cleanup), "failed")
+        happened.append("mended")
+        await run.retry()
+        await run.result(timeout_s=60)
+    assert "still counts them as done" in caplog.text
+    assert ("hasn't made its call" in str((await run.info()).warnings)) == (cleanup == "notice")
