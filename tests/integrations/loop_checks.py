@@ -584,13 +584,14 @@ class LoopChecks(SubagentLimits):
         expected = ["done: hi"] * 3 if changed == "instructions" else ["done: a", "done: b", "done: a"]
         assert execute(body, [True, True], lambda: versions.pop(0)) == expected
 
-    def test_loops_keep_their_results_if_a_prompt_changes_or_one_with_a_key_is_inserted(self):
-        versions = iter([[("a", None), ("a", None)], [("new", 1), ("b", None), ("a", None)]])
+    @pytest.mark.parametrize("first", [[("b", None)], [("new", 1), ("a", None)]])
+    def test_loops_keep_their_results_if_a_prompt_changes_or_one_with_a_key_is_inserted(self, first):
+        versions = iter([[("a", None), ("a", None)], [*first, ("a", None)]])
 
         async def body(_):
             return [await self.say(text, key=key) for text, key in next(versions)]
 
-        assert execute(body) == ["done: new", "done: a", "done: a"]
+        assert execute(body) == ["done: new"] * (len(first) - 1) + ["done: a", "done: a"]
 
     def test_a_tool_that_appends_before_a_wait_does_so_once(self):
         async def pay(amount: int) -> str:
