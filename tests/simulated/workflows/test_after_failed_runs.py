@@ -167,7 +167,7 @@ async def notify(order, text, *, effect_key):
     pass
 
 
-@tallystick.step(name="refund", once_per="order")
+@tallystick.step(name="refund_once", once_per="order")
 async def refund_once(order, *, effect_key):
     pass
 
