@@ -11,7 +11,8 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 class OnFolder(SqliteSaver):
     def __init__(self, folder):
         self.folder = folder
-        super().__init__(sqlite3.connect(folder / "db", check_same_thread=False))
+        super().__init__(sqlite3.connect(folder / "db", check_same_thread=False, timeout=60))
+        self.setup()  # Two savers that switched to WAL at their first call could find the file locked.
 
     @property
     def is_away(self):
