@@ -105,7 +105,6 @@ class Divergence:
         self.is_busy: Callable[[], bool] = lambda: False
         self.decide: Callable[[Call, Sequence[StoredCall], str], Awaitable[Decision | None]] | None = None
         self._agent, self._stored, self._notes, self._log = agent, stored, notes, log
-        self._origins = origins
         self.was_retried = self.is_strict = False
         self.lost_tasks: Final = LostTasks(stored, notes)
         self.mix_ups: Final = MixUps(stored, origins)
@@ -188,19 +187,6 @@ class Divergence:
             self._warn_of_mix_up(call, stored, problem)
         elif mixed_up := await self.mix_ups.shown_by(call):
             self._warn_of_mix_up(call, mixed_up)
-        elif stored and self.was_retried and call.effect and call.has_outcome and call.caller.handling is None:
-            await self._check_not_of_handler(call, stored)
-
-    async def _check_not_of_handler(self, call: Call, stored: StoredCall) -> None:
-        """Warn if `identified_by` gives a retry's call the result of one that only handled the error."""
-        origin = await self._origins.at(stored.seq) if stored.seq else Origin()
-        if origin.in_handler and origin.given not in ("", call.given):
-            self._notes.warn(
-                f"a retried run hasn't made its call of {call.label}, because identified_by doesn't distinguish it "
-                "from a call that handled the error. Make that effect by hand, and add the argument that differs to "
-                "identified_by"
-            )
-            await self._notes.write()
 
     def _warn_of_mix_up(self, call: Call, stored: StoredCall, problem: str = "") -> None:
         problem = problem or f"it calls {call.label}{_MIXED_UP}"

@@ -197,7 +197,6 @@ async def ships(agent, cleanup):
     except ValueError:
         await CLEANUPS[cleanup](7)
         raise
-    await notify(7, "confirmed")
 
 
 @pytest.mark.parametrize("cleanup", CLEANUPS)
@@ -209,4 +208,3 @@ async def test_a_retry_knows_of_each_kind_of_cleanup(cluster, client, caplog, cl
         await run.retry()
         await run.result(timeout_s=60)
     assert "still counts them as done" in caplog.text
-    assert ("hasn't made its call" in str((await run.info()).warnings)) == (cleanup == "notice")
