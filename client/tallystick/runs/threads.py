@@ -118,6 +118,9 @@ class RunExecutor(ThreadPoolExecutor):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if error is not None and _would_block_steps(self._unfinished):
+            self.shutdown(wait=False, cancel_futures=True)  # The error stays, and a failing run waits for the steps.
+            return
         self.shutdown()
         if error is None and (scope := CURRENT.get()) is not None:
             scope.run.cancels.raise_if_passed()
@@ -127,9 +130,7 @@ class RunExecutor(ThreadPoolExecutor):
         scope, thread = CURRENT.get(), threading.get_ident()
         if wait and _would_block_steps(self._unfinished):
             super().shutdown(wait=False, cancel_futures=True)
-            if sys.exception() is None:  # Otherwise that error ends the code, and the run waits for the steps.
-                raise RuntimeError(_BLOCKS_LOOP)
-            return
+            raise RuntimeError(_BLOCKS_LOOP)
         if not wait or scope is None or scope.inside or not scope.run.workflow or running_loop():
             super().shutdown(wait, cancel_futures=cancel_futures)
             return

@@ -273,6 +273,22 @@ def fail_first(item):
 
 
 @tallystick.workflow
+async def pool_in_a_handler(agent):
+    try:
+        int("no number")
+    except ValueError:
+        with agent.executor(1) as pool:
+            for item in (1, 2):
+                pool.submit(record, item)
+
+
+async def test_a_pool_in_an_async_handler_does_not_drop_its_tasks_silently(folder):
+    async with tallystick.connect(folder, timeout_s=60) as client:
+        with pytest.raises(RuntimeError, match="block the event loop"):
+            await client.agent("loop-handler").run(pool_in_a_handler)
+
+
+@tallystick.workflow
 async def pool_on_the_loop(agent, shape):
     try:
         with agent.executor(2) as pool:
