@@ -119,7 +119,7 @@ class Candidates:
         """Return whether a call handled an error. One of 0.3.0 counts if it lies between a failure and its retry."""
         if stored.origin.effect:
             return bool(stored.origin.in_handler)
-        return any(failed < stored.seq < retried for failed, retried in self._notes.retried_failures)
+        return self._notes.follows_retried_failure(stored.seq)
 
     async def passed_by_loops(self, scope: Scope) -> list[StoredCall]:
         """Return the steps that were unasked when a framework's loop began, and have stayed so."""

@@ -39,6 +39,7 @@ CHILD_BEGUN: Final = "child"
 DEFAULTS: Final = "defaults"
 EDIT: Final = "edit"
 COLLECTED: Final = "collected"
+LATE_READS: Final = "reads"
 _FORGOTTEN: Final = "forgotten"
 _KINDS: Final = {
     NOTE + kind: kind
@@ -64,6 +65,7 @@ _KINDS: Final = {
         DEFAULTS,
         EDIT,
         COLLECTED,
+        LATE_READS,
         _FORGOTTEN,
     )
 }
@@ -124,6 +126,10 @@ class Notes:
         failures = (note for note in found if note.kind == FAILURE and note.name in forgotten)
         self.retried_failures = [(note.seq, forgotten[note.name]) for note in failures]
         return found
+
+    def follows_retried_failure(self, seq: int) -> bool:
+        """Return whether a seq lies between a failure and the retry that has withdrawn it."""
+        return any(failed < seq < retried for failed, retried in self.retried_failures)
 
     def get(self, kind: str, key: str) -> Note | None:
         """Return a note, or None."""

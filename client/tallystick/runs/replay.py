@@ -60,6 +60,7 @@ from tallystick.runs.identity import (
     stored_label,
 )
 from tallystick.runs.lasting import marking
+from tallystick.runs.late_reads import LateReads
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
 from tallystick.runs.lost_questions import call_with_answers
 from tallystick.runs.newest_outcomes import NewestOutcomes
@@ -170,6 +171,11 @@ class Call:
         return None if self.found is None else self.found.result
 
     @property
+    def stored_seq(self) -> int:
+        """Where its outcome was stored, also if another run has made it; 0 if that is not known."""
+        return self.outcome_seq or (self.found.ended_seq if self.found else 0)
+
+    @property
     def has_lost(self) -> bool:
         """Whether it is made in a loser of a race, which every execution cancels at the same place."""
         return any(each.is_stopped for each in self.contestants)
@@ -268,6 +274,7 @@ class Replay:
         self.stored: Final = StoredCalls(log)
         self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
         self.newest_outcomes: Final = NewestOutcomes()
+        self.late_reads: Final = LateReads(self.notes)
         self.cause: Final = Origin(run_module=module, run_classes=classes).cause
         self.asked_in: Final[dict[str, list[Note]]] = {}
         self.control: Control | None = None
@@ -368,6 +375,7 @@ class Replay:
                     control.call_is_identified(call)
                     await self._look_up(call)
                 await control.admit(call)
+                await self.late_reads.call_begins(call)
             may_repeat = (call.effect or call.once_per is not None) and (self.stored.by_name or self.stored.lasting)
             if may_repeat and not (call.has_outcome or self.stored.get(call.name)):
                 await self._check_new_effect(call)
@@ -394,8 +402,7 @@ class Replay:
             if call.failure is not None and not call.contestants and not call.is_question:
                 scope.failures.on_their_way[call.failure.name] = call.failure
             if not call.caller.is_thread or (scope.run.is_async_workflow and not scope.inside):
-                seq = call.outcome_seq or (call.found.ended_seq if call.found else 0)
-                await scope.order.wait(seq, call.key, call.contestants)
+                await scope.order.wait(call.stored_seq, call.key, call.contestants)
             await _before_outcome(call)
             if call.failure is not None:
                 value = call.failure.value
@@ -478,6 +485,7 @@ class Replay:
         if is_effect and (error is None or (isinstance(error, Exception) and caller.handling is not None)):
             caller.scope.chain[0].failures.effect_ends(call.label, caller.handling)
         if self.control:
+            self.late_reads.call_ends(call, error)
             self.control.call_ends(call, error)
 
     # Identify it, and look it up
@@ -491,6 +499,8 @@ class Replay:
         # After `done()` a former call takes no count, since that may be the count of a later equal call.
         elif not (scope.asked_done and self.stored.by_name and await self._take_former(call)):
             call.count = await self._take_count(call)
+            while self.late_reads.is_outdated(call):
+                call.count = scope.counts.next(call.digest)
             if self.stored.by_name and not scope.asked_done:
                 await self._take_former(call)
             if self.stored.digests and (former := await find_respelled(call, self.run_name, self.stored, self.origins)):

@@ -364,6 +364,7 @@ class Execution:
         if earlier:
             await self._agent.steps.load(prefix=f"{self.run.name}:")
             await self._replay.load(earlier)
+            self._replay.late_reads.load(stored.retries)
             await self._hold.load()
         if stored.cancel:
             self._guard_replay()
@@ -452,6 +453,7 @@ class Execution:
         errors = [*scope.failures.chain(error), *(failure.error for failure in failures)]
         ending += [note for claim in self.claims for note in claim.forgotten_after(errors)]
         forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)
+        self._replay.late_reads.run_fails([] if isinstance(error, GiveUp) else ending, self.retries)
         children = {} if isinstance(error, GiveUp) else await self.children.that_ended(failures)
         await self._replay.notes.write()
         raised, frames = error, stored_traceback(error, self._calls.runtime.stored_path)

@@ -183,6 +183,9 @@ class RunHandle(Generic[ResultT]):
         again when the retry leaves that block. If setup and cleanup must both happen again, start a new run.
         If a deploy has changed that call's arguments, even a strict run can repeat it, unless it has `identified_by`.
 
+        If the run has read its state, a context or a run's status after the error, the retry reads that again. It keeps
+        such a read, and warns, if a call outside `except` and `finally` has followed it.
+
         Other errors stay if any call has followed them, since that call may depend on them. If several items of a batch
         can fail, collect their errors and raise an `ExceptionGroup` of them, so that one retry repeats all those items.
 
