@@ -187,6 +187,19 @@ class Divergence:
             self._warn_of_mix_up(call, stored, problem)
         elif mixed_up := await self.mix_ups.shown_by(call):
             self._warn_of_mix_up(call, mixed_up)
+        elif stored and self.was_retried and call.given and not call.is_kept and call.caller.handling is None:
+            await self._warn_if_of_handler(call, stored)
+
+    async def _warn_if_of_handler(self, call: Call, stored: StoredCall) -> None:
+        """No stored fact distinguishes a `finally` block from two calls that share their `identified_by`."""
+        await self._stored.with_arguments(call.label, call.digest, call.given)  # This reads its origin.
+        if stored.origin.in_handler and stored.origin.given not in ("", call.given):
+            self._notes.warn(
+                f"a retried run hasn't called {call.label} with its new arguments, because identified_by makes that "
+                "call equal to one that has handled the error. This is right if both are one cleanup in `finally`. "
+                "Otherwise, make that effect by hand, and add the argument that differs to identified_by"
+            )
+            await self._notes.write()
 
     def _warn_of_mix_up(self, call: Call, stored: StoredCall, problem: str = "") -> None:
         problem = problem or f"it calls {call.label}{_MIXED_UP}"
@@ -288,8 +301,7 @@ class Divergence:
 
     def follows_failure(self, stored: StoredCall) -> bool:
         """Return whether the code made a call after an error that it had put off, and that a retry has forgotten."""
-        failures = self._notes.retried_failures
-        return not stored.origin.in_handler and any(failed < stored.seq < retried for failed, retried in failures)
+        return not stored.origin.in_handler and self._notes.follows_retried_failure(stored.seq)
 
     async def _only_tries_again(self, scope: Scope, *, has_origins: bool) -> bool:
         """Return whether the run or a step is tried again, and has passed over no call outside handlers so far."""

@@ -197,6 +197,7 @@ async def ships(agent, cleanup):
     except ValueError:
         await CLEANUPS[cleanup](7)
         raise
+    await notify(7, "confirmed")
 
 
 @pytest.mark.parametrize("cleanup", CLEANUPS)
@@ -208,3 +209,4 @@ async def test_a_retry_knows_of_each_kind_of_cleanup(cluster, client, caplog, cl
         await run.retry()
         await run.result(timeout_s=60)
     assert "still counts them as done" in caplog.text
+    assert ("hasn't called" in str((await run.info()).warnings)) == (cleanup == "notice")

@@ -175,8 +175,11 @@ async def test_a_changed_cleanup_is_repeated_with_a_warning_unless_it_is_identif
             await run.retry()
         await client.agent("a").send("end")
         await has_status(run, "cancelled" if end == "cancel" else "done")
-    advised = ["give the steps of a cleanup identified_by" in each for each in (await run.info()).warnings]
-    assert (len(bank), advised) == ((1, []) if refund is identified else (2, [True]))
+    warnings = (await run.info()).warnings
+    if refund is identified:  # The retry can't know that this is the same cleanup.
+        assert (len(bank), ["one cleanup in `finally`" in each for each in warnings]) == (1, [True] * (end == "error"))
+    else:
+        assert (len(bank), ["give the steps of a cleanup identified_by" in each for each in warnings]) == (2, [True])
 
 
 @simulated()
