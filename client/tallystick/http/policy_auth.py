@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, aclosing, asynccontextmanager, nullcontext, suppress
 from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
@@ -16,7 +16,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.json_records import Record
 from tallystick._model.log import MAIN
-from tallystick.errors import NotFound, QuotaExceeded, Reason, Unavailable, Undecided
+from tallystick.errors import Conflict, NotFound, QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.http.auth import Auth, Start, result_of, with_stored_facts
 from tallystick.http.need import Need, Reads
 from tallystick.http.policy import Policy
@@ -25,6 +25,7 @@ from tallystick.runs.asking import is_asked_by_tallystick
 from tallystick.runs.questions import Question
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import IfBusy
+from tallystick.workflows.values import STATUSES, RunStatus
 
 _OF_RUN: Final = ("agent", "id", "workflow", "status", "created", "due", "started", "ended", "wants_message")
 _SHOWN: Final[Mapping[Reads, tuple[str, ...]]] = {
@@ -41,6 +42,9 @@ _EMPTY: Final[Record] = {"detail": "", "warnings": (), "questions": (), "recover
     ("checkpoint", "parent", "arguments", "result", "error")
 )
 """The values of hidden members that the OpenAPI document requires."""
+
+_CHECKED_RUNS: Final = 1000
+"""A user may not retry a team with more unfinished runs than this, since each has to be read."""
 
 _PREFIX: Final = "tallystick.prefix"
 
@@ -81,10 +85,7 @@ class PolicyAuth(Auth):
                 for option in ("at", "delay_s", "timeout_s"):  # A timeout is a way to cancel.
                     _require(f"set {option}", body.get(option) is None)
             case "retry":
-                run = await self._store.run_to_read(need.agent, need.run).info()
-                _require("retry a run that she may not start", policy.may_start(run.workflow, run.arguments))
-                has_cleaned_up = await self._store.has_cleaned_up(need.agent, need.run)  # It may be a refund.
-                _require("retry a run that has made an effect after its error", not has_cleaned_up)
+                pass  # `retry` checks the run, since it must retry the same failure that it has checked.
             case "cancel":
                 _require("force a cancel", not need.force)
                 workflow = need.run_workflow or (await self._store.run(need.agent, need.run)).workflow
@@ -153,10 +154,22 @@ class PolicyAuth(Auth):
             return started
 
     async def retry(self, request: Request, run: RunHandle[Any]) -> None:
-        """Retry a run within the user's limit."""
+        """Retry a run within the user's limit, unless its code may have undone something, as a refund does."""
+        stored, arguments = await self._store.run_with_arguments(run.agent, run.id)
+        _require("retry a run that she may not start", self._policy.may_start(stored.workflow, arguments))
+        if (status := STATUSES[stored.status]) is not RunStatus.FAILED:  # It might fail before the node gets the retry.
+            raise Conflict(
+                f"run {run.id!r} is {status}, and only a failed run can be retried",
+                reason=Reason.RUN_CONFLICT,
+                metadata={"run": run.id, "status": str(status)},
+            )
+        async with aclosing(self._store.failures(stored)) as failures:
+            async for failure, count in failures:
+                _check_failure(failure)
+                _require(f"retry a team of more than {_CHECKED_RUNS} unfinished runs", count <= _CHECKED_RUNS)
         async with self._open_runs(request) as open_runs:
             self._check_limit(set(open_runs))
-            await run.retry()
+            await self._store.retry(stored)
 
     @asynccontextmanager
     async def _open_runs(self, request: Request) -> AsyncIterator[list[OpenRun]]:
@@ -174,6 +187,14 @@ class PolicyAuth(Auth):
                 metadata={"limit": str(limit)},
                 advice="Wait until one of them has ended, or cancel one.",
             )
+
+
+def _check_failure(failure: Mapping[str, Any]) -> None:
+    """Refuse a retry if a step has followed the error, or if the worker hasn't stored whether one has."""
+    has_cleaned_up = failure.get("cleanup") or failure.get("step_after")
+    _require("retry a run in which a step has run after its error", not has_cleaned_up)
+    if "forget" in failure:  # A failure without it, such as that of lost workers, lets the code continue as before.
+        _require("retry a run that has failed on a worker of an older version", "step_after" in failure)
 
 
 def _changes_call(question: Question, answer: object) -> bool:

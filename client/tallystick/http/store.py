@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from tallystick._client import Client
 from tallystick._model.json import JSON, check_text
@@ -16,7 +16,7 @@ from tallystick.http.read_queue import ReadQueue
 from tallystick.http.watches import Watches
 from tallystick.runs.questions import Question, Questions
 from tallystick.v1 import workflow_pb2
-from tallystick.workflows.arguments import Input
+from tallystick.workflows.arguments import Input, without_details
 from tallystick.workflows.decorator import stored_call
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import WorkflowStore
@@ -24,9 +24,6 @@ from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, run_info
 
 OnProgress: TypeAlias = Callable[[workflow_pb2.RunInfo, int], Awaitable[None]]
 """Gets a run, and the seq up to which its output has been yielded."""
-
-_CHECKED_RUNS: Final = 1000
-"""A user may not retry a team with more unfinished runs than this, since each has to be read."""
 
 
 class _FollowedRun(RunHandle[Any]):
@@ -93,16 +90,25 @@ class Store:
         check_text(agent=agent, id=run_id)
         return (await self.run_reads.run(lambda: self._workflows.get(agent, run_id, is_brief=True))).run
 
-    async def has_cleaned_up(self, agent: str, run_id: str) -> bool:
-        """Return whether a failed run, or a child that is retried with it, has made an effect after its error."""
-        names = [(agent, run_id)]
-        for name in names:
-            with suppress(NotFound):
-                failure = await self._workflows.failure(*name)
-                names += [(each[0], each[1]) for key in ("children", "unawaited") for each in failure.get(key, ())]
-                if failure.get("cleanup") or len(names) > _CHECKED_RUNS:
-                    return True
-        return False
+    async def run_with_arguments(self, agent: str, run_id: str) -> tuple[workflow_pb2.RunInfo, JSON]:
+        """Read a whole run, and its arguments as `RunInfo` has them."""
+        run = (await self._workflows.get(agent, run_id)).run
+        return run, without_details(await self._workflows.load(run.arguments))
+
+    async def failures(self, run: workflow_pb2.RunInfo) -> AsyncGenerator[tuple[dict[str, Any], int], None]:
+        """Yield the failures of a run and of the descendants that are retried with it, and how many are known so far."""
+        names = [(run.agent, run.id)]
+        for at, name in enumerate(names):
+            found = None if at else run
+            with suppress(NotFound):  # A child that was deleted isn't retried.
+                found = found or (await self._workflows.get(*name)).run
+            failure = await self._workflows.failure(found) if found else {}
+            names += [(each[0], each[1]) for key in ("children", "unawaited") for each in failure.get(key, ())]
+            yield failure, len(names)
+
+    async def retry(self, run: workflow_pb2.RunInfo) -> None:
+        """Retry the failure with which a run was read, and no later one."""
+        await self._workflows.queue_again(run.agent, run.id, run.retries)
 
     async def open_runs(self, prefix: str) -> list[OpenRun]:
         """Return the runs of the agents with a prefix that have not ended, newest first."""

@@ -13,11 +13,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from typing import TypeAlias
 
 from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick._util.task_cancels import cancels_of
 from tallystick.errors import TallystickError
 from tallystick.runs.notes import Note
+
+_ByError: TypeAlias = dict[int, tuple[BaseException | None, int, str]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -52,15 +55,21 @@ class Failures:
         """By name, the stored failures that wait for their turn to be raised in this replay."""
         self._raised: list[Failure] = []
         self._calls = 0
-        self._last_calls: dict[int, tuple[BaseException | None, int, str]] = {}
+        self._last_calls: _ByError = {}
         """The number and name of the last call that was made while each exception, or none, was being handled."""
-        self._last_effects: dict[int, tuple[BaseException | None, int, str]] = {}
+        self._last_effects: _ByError = {}
         """The same for the last effect that has finished, with the number of calls that had begun by then."""
+        self._last_steps: _ByError = {}
+        """The same for the last step that has begun or got its stored outcome, with or without a key."""
 
     def call_begins(self, label: str, handling: BaseException | None) -> None:
         """Record that the code makes a call."""
         self._calls += 1
         self._last_calls[id(handling)] = (handling, self._calls, label)
+
+    def step_runs(self, label: str, handling: BaseException | None) -> None:
+        """Record that a step of the program, a child or a write begins, or gets its stored outcome."""
+        self._last_steps[id(handling)] = (handling, self._calls, label)
 
     def effect_ends(self, label: str, handling: BaseException | None) -> None:
         """Record that an effect has returned its result, or has failed during a cleanup."""
@@ -68,14 +77,19 @@ class Failures:
 
     def effect_while_handling(self, error: BaseException) -> str:
         """Return the name of an effect that finished while this error was on its way out, as a saga's does; or ""."""
+        return self._while_handling(error, self._last_effects)
+
+    def step_while_handling(self, error: BaseException) -> str:
+        """Do the same for any step that began then. Nobody can know whether a step without a key is an effect."""
+        return self._while_handling(error, self._last_steps)
+
+    def _while_handling(self, error: BaseException, last: _ByError) -> str:
         chain = {id(each): each for each in self.chain(error)}
         # Other tasks and threads don't see which error is being handled, so all that follows its call counts too.
         since = min(
             (failure.calls_before for each in chain.values() for failure in self._matching(each)), default=self._calls
         )
-        return next(
-            (label for key, (_, calls, label) in self._last_effects.items() if key in chain or calls > since), ""
-        )
+        return next((label for key, (_, calls, label) in last.items() if key in chain or calls > since), "")
 
     def add(self, error: BaseException, notes: list[Note], *, is_waiting: bool) -> None:
         """Record the failure of a call."""

@@ -115,6 +115,9 @@ class WorkflowControl:
                 await self._cuts.withdraw_questions()
             await self.ending.hold(call)
             await self._suspension.before_making(call.caller.scope)
+        if _may_undo(call):
+            for each in call.caller.scope.chain:
+                each.failures.step_runs(call.label, call.caller.handling)
 
     @asynccontextmanager
     async def queueing(self, call: Call, lock: asyncio.Lock) -> AsyncGenerator[None]:
@@ -151,6 +154,10 @@ class WorkflowControl:
                 exit_as_error(call.label) if is_parallel else nullcontext(),
             ):
                 result = await function()
+        except Exception as error:
+            if cleanup := scope.failures.step_while_handling(error):  # Only this scope knows when its own calls failed.
+                call.caller.scope.failures.step_runs(cleanup, error)
+            raise
         finally:
             await self._suspension.check_not_held(scope)
         try:
@@ -273,3 +280,10 @@ class WorkflowControl:
     def _overtake(self, digest: str, others: Sequence[object]) -> None:
         if others:
             self._overtaken.setdefault(digest, WeakSet()).update(others)
+
+
+def _may_undo(call: Call) -> bool:
+    """Return whether a call may undo earlier work. An adapter's own steps don't, such as one that saves a turn."""
+    if call.step and not call.effect:
+        return is_of_program(call.caller.scope, call.label)
+    return call.does_work

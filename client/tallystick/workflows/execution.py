@@ -470,6 +470,7 @@ class Execution:
             "error": stored_error(error),
             "forget": list(forget),
             **({"cleanup": effect} if effect else {}),
+            "step_after": scope.failures.step_while_handling(raised),  # Older workers stored nothing, not even "".
             **children,
             "traceback": frames,
         }

@@ -270,10 +270,10 @@ class WorkflowStore:
         return None
 
     async def retry(self, agent: str, run_id: str, retries: int) -> None:
-        cleanup = (await self.failure(agent, run_id)).get("cleanup")
-        request = workflow_pb2.RetryRunRequest(agent=self.ref(agent), id=run_id, retries=retries)
-        if (await self.write(lambda stub: stub.RetryRun, request)).has_later_writes:
-            logger.warning(_LATER_WRITES, agent, run_id)
+        run, cleanup = (await self.get(agent, run_id)).run, None
+        with suppress(Refused):  # A caller may retry a run without being able to read a large error.
+            cleanup = (await self.failure(run)).get("cleanup")
+        await self.queue_again(agent, run_id, retries)
         if cleanup:
             logger.warning(
                 "run %s of agent %s called %s after the error that ended it. If that undid earlier steps, a retry "
@@ -283,13 +283,15 @@ class WorkflowStore:
                 cleanup,
             )
 
-    async def failure(self, agent: str, run_id: str) -> dict[str, Any]:
+    async def queue_again(self, agent: str, run_id: str, retries: int) -> None:
+        """Retry a failed run, unless it has been retried more often than this by now."""
+        request = workflow_pb2.RetryRunRequest(agent=self.ref(agent), id=run_id, retries=retries)
+        if (await self.write(lambda stub: stub.RetryRun, request)).has_later_writes:
+            logger.warning(_LATER_WRITES, agent, run_id)
+
+    async def failure(self, run: workflow_pb2.RunInfo) -> dict[str, Any]:
         """Return what a failed run has stored about its error, such as an effect that followed it. Otherwise {}."""
-        run = (await self.get(agent, run_id)).run
-        if STATUSES[run.status] is RunStatus.FAILED:
-            with suppress(Refused):  # A caller may retry a run without being able to read a large error.
-                return cast("dict[str, Any]", await self.load(run.result))
-        return {}
+        return cast("dict[str, Any]", await self.load(run.result)) if STATUSES[run.status] is RunStatus.FAILED else {}
 
     async def _continued_arguments(self, request: workflow_pb2.StartRunRequest, plain: bytes) -> bytes | None:
         """Return the stored arguments of an unfinished run that 0.3.0 has started with this unescaped text."""

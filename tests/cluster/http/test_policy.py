@@ -1,14 +1,17 @@
 """What the users of an application can do and see with a `Policy`."""
 
 import asyncio
+from contextlib import suppress
 from urllib.parse import quote
 
 import pytest
 
 import tallystick
 from tallystick import ops
-from tallystick.http import Policy, create_app, models
+from tallystick.http import Policy, create_app, models, policy_auth
 from tallystick.http.store import Store
+from tallystick.workflows.execution import Execution
+from tallystick.workflows.store import WorkflowStore
 from tests.cluster.http.routes import NEEDS
 from tests.support.http_api import events, http_client, refusal, served
 from tests.wait import until
@@ -191,6 +194,129 @@ async def test_she_retries_only_what_she_may_start_and_has_a_limit_of_open_runs(
         answers = await asyncio.gather(*(say(http, "1", chat=f"{CHAT}-{number}") for number in range(6)))
         assert sorted(each.status_code for each in answers) == [202] * 2 + [429] * 4
     assert refusal(await http.post(f"{CHAT}/runs/2/retry")) == (429, "RUN_QUOTA")
+
+
+@tallystick.step(name="policy_ship", attempts=1)
+async def ship():
+    raise ConnectionError
+
+
+@tallystick.step(name="policy_refund", attempts=1)
+async def refund(*, fails=False):
+    if fails:
+        raise TimeoutError
+
+
+async def refunds(agent):
+    await refund()
+
+
+HANDLERS = {
+    "step": lambda agent: refund(),
+    "task": lambda agent: asyncio.gather(refund()),
+    "failed task": lambda agent: asyncio.gather(refund(fails=True)),
+    "plain child": lambda agent: agent.client.agent("bank").run(refunds),
+    "no step": lambda agent: agent.now(),
+}
+
+
+async def ship_or(handler):
+    try:
+        await ship()
+    except ConnectionError:
+        await HANDLERS[handler](tallystick.current_run().agent)
+        raise
+
+
+@tallystick.workflow(name="policy_order")
+async def order(agent, handler, *, in_step=False):
+    with suppress(ConnectionError):  # The code gets over this error, so its handler doesn't count.
+        await ship_or("step")
+    await refund()
+    await (checkout if in_step else ship_or)(handler)
+
+
+@tallystick.step(name="policy_checkout")
+async def checkout(handler):
+    await ship_or(handler)
+
+
+@tallystick.workflow(name="policy_team")
+async def team(agent):
+    runs = [await agent.client.agent(f"member/{each}").start(payout) for each in range(2)]
+    await runs[0].result()
+
+
+async def has_failed(run):
+    with pytest.raises(OSError):  # noqa: PT011 - the errors of the steps above
+        await run.result(timeout_s=60)
+    return f"{CHAT}/runs/{run.id}/retry"
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+@pytest.mark.parametrize("options", [{"start": {order: ["handler", "in_step"]}}])
+async def test_only_an_operator_retries_a_run_in_which_any_step_has_followed_the_error(http, client, in_step):
+    async with client.worker(order):
+        runs = {each: await client.agent(NAME).start(order, each, in_step=in_step) for each in HANDLERS}
+        paths = {each: await has_failed(run) for each, run in runs.items()}
+    answers = {each: await http.post(path) for each, path in paths.items()}
+
+    assert {each for each, answer in answers.items() if answer.status_code != 403} == {"no step"}
+    assert answers["no step"].status_code == 204
+    assert "a step has run after its error" in answers["step"].json()["detail"]
+    await runs["step"].retry()
+    assert await runs["step"].status() == "queued"
+
+
+async def test_she_does_not_retry_a_failure_that_does_not_say_what_has_followed_it(http, client, monkeypatch):
+    failure = Execution._failure
+
+    async def of_older_worker(*args):
+        return {key: value for key, value in (await failure(*args)).items() if key != "step_after"}
+
+    monkeypatch.setattr(Execution, "_failure", of_older_worker)
+    async with client.worker(turn):
+        path = await has_failed(await client.agent(NAME).start(turn, "fail"))
+    assert "older version" in (await http.post(path)).json()["detail"]
+
+
+@pytest.mark.parametrize("options", [{"start": {team: []}}])
+async def test_a_retry_reads_each_run_once_and_says_if_they_are_too_many(http, client, monkeypatch):
+    async with client.worker(team, payout):
+        path = await has_failed(await client.agent(NAME).start(team))
+    read, get = [], WorkflowStore.get
+
+    def counted(self, agent, *args, **options):
+        read.append(agent)
+        return get(self, agent, *args, **options)
+
+    monkeypatch.setattr(policy_auth, "_CHECKED_RUNS", 2)
+    assert "a team of more than 2 unfinished runs" in (await http.post(path)).json()["detail"]
+    monkeypatch.setattr(policy_auth, "_CHECKED_RUNS", 3)
+    monkeypatch.setattr(WorkflowStore, "get", counted)
+    assert (await http.post(path)).status_code == 204
+    assert read == [NAME, "member/0", "member/1"]
+
+
+@pytest.mark.parametrize("has_failed_before", [False, True])
+async def test_her_retry_does_not_reach_a_failure_after_the_check(http, client, monkeypatch, has_failed_before):
+    run, open_runs = await client.agent(NAME).start(turn, "fail"), Store.open_runs
+
+    async def fail():
+        async with client.worker(turn):
+            await has_failed(run)
+
+    async def after_another_failure(*args):
+        if has_failed_before:
+            await run.retry()
+        await fail()
+        return await open_runs(*args)
+
+    if has_failed_before:
+        await fail()
+    monkeypatch.setattr(Store, "open_runs", after_another_failure)
+    assert (await http.post(f"{CHAT}/runs/{run.id}/retry")).status_code == (204 if has_failed_before else 409)
+    assert (await run.info()).retries == has_failed_before
 
 
 @pytest.mark.parametrize("options", [{}, {"answer": lambda request, question: question.id != "of-staff"}])
