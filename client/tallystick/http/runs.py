@@ -3,7 +3,7 @@
 import asyncio
 import re
 from collections.abc import AsyncGenerator
-from typing import Annotated
+from typing import Annotated, Literal
 from urllib.parse import quote
 
 from fastapi import APIRouter, Query
@@ -36,10 +36,10 @@ from tallystick.http.store import Store
 from tallystick.runs.questions import Question
 from tallystick.v1 import common_pb2
 from tallystick.workflows.store import IfBusy, start_request
-from tallystick.workflows.values import RunStatus
 
 router = APIRouter(route_class=StrictRoute)
 
+_Status = Literal["queued", "running", "waiting", "done", "failed", "cancelled", "held"]
 _TRACEPARENT = re.compile("[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 _TRACESTATE = re.compile("[ -~]{1,512}")
 _OPTIONS_OF_START = {"id", "at", "timeout", "if_busy"}
@@ -86,11 +86,15 @@ async def list_runs(
     agent: str | None = None,
     prefix: str | None = None,
     workflow: str = "",
-    status: Annotated[list[RunStatus] | None, Query()] = None,
+    status: Annotated[list[_Status] | None, Query()] = None,
     cursor: Cursor = "",
     limit: Limit = 100,
 ) -> Response:
-    """List the runs of an `agent`, of those with a `prefix`, or of all agents, newest first."""
+    """List the runs of an `agent`, of those with a `prefix`, or of all agents, newest first.
+
+    `status=held` selects the runs that are held until a person decides. Their own `status` is `waiting`. A page can be
+    short or empty, so continue until `next_cursor` is null.
+    """
     need = agent_or_prefix("runs", agent, prefix)
     store = await admit(request, need)
     runs, below = await store.runs(need.agent, need.prefix, workflow, status or (), number_in(cursor), limit)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
 
@@ -12,6 +12,7 @@ from tallystick._model.json import JSON, check_text
 from tallystick._shared.calls import calls_of
 from tallystick.errors import NotFound
 from tallystick.history.earlier_attempt import pinned_key
+from tallystick.http import limits
 from tallystick.http.read_queue import ReadQueue
 from tallystick.http.watches import Watches
 from tallystick.runs.questions import Question, Questions
@@ -19,8 +20,8 @@ from tallystick.v1 import workflow_pb2
 from tallystick.workflows.arguments import Input, without_details
 from tallystick.workflows.decorator import stored_call
 from tallystick.workflows.handle import RunHandle
-from tallystick.workflows.store import WorkflowStore
-from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, run_info
+from tallystick.workflows.store import WorkflowStore, has_status, status_numbers
+from tallystick.workflows.values import RunInfo, RunStatus, run_info
 
 OnProgress: TypeAlias = Callable[[workflow_pb2.RunInfo, int], Awaitable[None]]
 """Gets a run, and the seq up to which its output has been yielded."""
@@ -96,7 +97,7 @@ class Store:
         return run, without_details(await self._workflows.load(run.arguments))
 
     async def failures(self, run: workflow_pb2.RunInfo) -> AsyncGenerator[tuple[dict[str, Any], int], None]:
-        """Yield the failures of a run and of the descendants that are retried with it, and how many are known so far."""
+        """Yield the failures of a run and of the descendants that are retried with it, each with the count so far."""
         names = [(run.agent, run.id)]
         for at, name in enumerate(names):
             found = None if at else run
@@ -124,7 +125,7 @@ class Store:
         return await self._questions.get(agent, question_id)
 
     async def runs(
-        self, agent: str, prefix: str, workflow: str, statuses: Iterable[RunStatus], below: int, limit: int
+        self, agent: str, prefix: str, workflow: str, statuses: Collection[str], below: int, limit: int
     ) -> tuple[list[RunInfo], int]:
         """Return one page of `Client.runs`, and the `below` of the next page or 0."""
         check_text(agent=agent, prefix=prefix, workflow=workflow)
@@ -133,12 +134,14 @@ class Store:
             agent=agent,
             prefix=prefix,
             workflow=workflow,
-            statuses=[number for number, status in STATUSES.items() if status in statuses],
+            statuses=status_numbers(statuses),
             below=below,
-            limit=limit,
+            limit=limits.PAGE_ITEMS if "held" in statuses else limit,  # Few of the waiting runs are held.
         )
         page = await self._workflows.read(lambda stub: stub.ListRuns, request)
-        return [run_info(run, page.now_unix_ms, is_paused=page.is_paused) for run in page.runs], page.next_below
+        runs = [run for run in page.runs if has_status(run, statuses)]
+        below = runs[limit - 1].number if len(runs) > limit else page.next_below
+        return [run_info(run, page.now_unix_ms, is_paused=page.is_paused) for run in runs[:limit]], below
 
     async def until_ended(self, run: RunHandle[Any]) -> None:
         """Wait for the end of a run. Unlike `result`, this does not raise the run's own error."""

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import logging
 import math
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -385,12 +385,11 @@ class WorkflowStore:
     ) -> AsyncGenerator[RunInfo, None]:
         """Yield runs, the newest first. See `Client.runs`."""
         wanted = _status_names(status)
-        only_held = _HELD in wanted and RunStatus.WAITING not in wanted
         async with aclosing(self.pages(prefix, agent, workflow, wanted, since, until)) as pages:
             async for page in pages:
                 texts = await self.error_texts(page.runs) if errors else {}
                 for run in page.runs:
-                    if not only_held or STATUSES[run.status] != RunStatus.WAITING or any(map(is_hold, run.questions)):
+                    if has_status(run, wanted):
                         info = await self.info(run, page.now_unix_ms, is_paused=page.is_paused)
                         yield replace(info, error=texts[run.number]) if run.number in texts else info
 
@@ -420,7 +419,7 @@ class WorkflowStore:
             prefix=prefix,
             agent=agent,
             workflow=workflow,
-            statuses=_status_numbers(status),
+            statuses=status_numbers(status),
             limit=_PAGE,
         )
         while True:
@@ -545,6 +544,13 @@ def _status_names(status: str | Iterable[str] | None) -> set[str]:
     return wanted
 
 
-def _status_numbers(status: str | Iterable[str] | None) -> list[workflow_pb2.RunStatus.ValueType]:
+def has_status(run: workflow_pb2.RunInfo, wanted: Collection[str]) -> bool:
+    """Return whether a run that a node has listed for `status_numbers` is wanted, which a waiting one may not be."""
+    only_held = _HELD in wanted and RunStatus.WAITING not in wanted
+    return not only_held or STATUSES[run.status] != RunStatus.WAITING or any(map(is_hold, run.questions))
+
+
+def status_numbers(status: str | Iterable[str] | None) -> list[workflow_pb2.RunStatus.ValueType]:
+    """Return the statuses to ask a node for. It knows a held run only as one that waits."""
     wanted = {RunStatus.WAITING if each == _HELD else each for each in _status_names(status)}
     return [number for number, each in STATUSES.items() if each in wanted]

@@ -319,6 +319,44 @@ async def test_her_retry_does_not_reach_a_failure_after_the_check(http, client, 
     assert (await run.info()).retries == has_failed_before
 
 
+@tallystick.step(name="policy_charge")
+async def charge(amount, *, effect_key):
+    pass
+
+
+@tallystick.workflow(name="policy_diverges", strict=True)
+async def diverges(agent):
+    await charge(tallystick.current_run().attempt)
+    raise ConnectionError
+
+
+async def test_she_lists_her_held_runs_without_the_reason(http, client):
+    async with client.worker(diverges, turn, grace_s=0):
+        held = [await client.agent(name).start(diverges) for name in (f"{NAME}-a", f"{NAME}-b", "chat/bob/1")]
+        for run in held:
+            await has_failed(run)
+            await run.retry()
+        await say(http, "asks", "pay")
+        await say(http, "asks too", "pay")
+
+        async def all_wait():
+            return len([run async for run in client.runs(status="waiting")]) == 4
+
+        await until(all_wait, "the runs wait")
+    path = "runs?prefix=chat/ann/&status=held"
+    first = (await http.get(f"{path}&limit=1")).json()
+    second = (await http.get(f"{path}&limit=1&cursor={first['next_cursor']}")).json()
+
+    listed = [(run["id"], run["status"], run["detail"], run["questions"]) for run in first["items"] + second["items"]]
+    assert listed == [(run.id, "waiting", "", []) for run in (held[1], held[0])]
+    assert second["next_cursor"] is None
+    for status, added in (("failed", "asks"), ("waiting", "asks too")):
+        items = (await http.get(f"{path}&status={status}")).json()["items"]
+        assert [run["id"] for run in items] == [added, held[1].id, held[0].id]
+    assert refusal(await http.get("runs?status=held"))[0] == 403
+    assert refusal(await http.get(f"{path}&status=stuck"))[0] == 400
+
+
 @pytest.mark.parametrize("options", [{}, {"answer": lambda request, question: question.id != "of-staff"}])
 async def test_she_answers_only_her_own_questions_and_never_those_of_tallystick(http, client, options):
     for question_id in ("of-staff", "hers"):

@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from tallystick.http import limits
+from tallystick.workflows.values import RunStatus
 from tests.support.http_api import echo, events, greet, refusal
 from tests.wait import until
 
@@ -27,6 +28,12 @@ async def test_a_run_is_started_once_and_awaited(http, client):
     assert refusal(await start(http, "one", "Bob", agent="chat%2Fann")) == (422, "KEY_REUSED")
     assert refusal(await start(http, "two", kwargs={"id": "x"})) == (400, "INVALID_REQUEST")
     assert refusal(await start(http, "two", at=60)) == (400, "INVALID_REQUEST")
+
+
+async def test_the_document_names_each_status_that_a_listing_takes(http):
+    listing = (await http.get(http.base_url.join("../openapi.json"))).json()["paths"]["/v1/runs"]["get"]
+    (status,) = (each["schema"] for each in listing["parameters"] if each["name"] == "status")
+    assert status["anyOf"][0]["items"]["enum"] == [*RunStatus, "held"]
 
 
 async def test_runs_are_listed_cancelled_and_retried(http, client):
