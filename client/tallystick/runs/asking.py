@@ -10,7 +10,6 @@ from typing import Final, TypeAlias
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.question_names import id_in_workflow, is_hold
-from tallystick.errors import Conflict
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import ASK, ONCE, call_name
 from tallystick.runs.log import returning
@@ -87,13 +86,13 @@ class Asking:
         call = Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0, own_id=own_id)
         return await self._replay.call(call, make)
 
-    async def has_happened(self, call: Call, unknown: Conflict) -> JSON:
+    async def has_happened(self, call: Call, attempt: str, why: str) -> JSON:
         """Ask whether the effect of a step has happened, once for each attempt whose outcome is unknown."""
         replay = self._replay
-        name = call_name(replay.run_name, ASK, digest_of([call.name, unknown.metadata.get("attempt", "")]), 1)
+        name = call_name(replay.run_name, ASK, digest_of([call.name, attempt]), 1)
         if (found := await replay.log.find(name)) is not None and found.is_completed:
             return found.result
-        question = self._question(name, f"Did {call.name.removeprefix(ONCE)} happen? {unknown.message}", None)
+        question = self._question(name, f"Did {call.name.removeprefix(ONCE)} happen? {why}", None)
         answer = await self._wait(call, question, None)
         return await replay.log.step(name, returning(answer), repeats=True, cause=replay.cause)
 

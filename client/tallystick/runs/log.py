@@ -62,6 +62,7 @@ class StoredStep:
         arguments: those that it was begun with, if they were recorded.
         ended_seq: where it was completed; 0 if that is not known.
         has_refused_change: it is completed, but its change of the state is still to be made.
+        attempt: the number of the last attempt at a step that isn't completed.
     """
 
     is_completed: bool
@@ -69,6 +70,7 @@ class StoredStep:
     arguments: Mapping[str, JSON] | None = None
     ended_seq: int = 0
     has_refused_change: bool = False
+    attempt: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -407,7 +409,8 @@ class AgentLog:
             return StoredStep(is_completed=True, result=result, ended_seq=step.ended_seq, has_refused_change=is_refused)
         if step.error is not None and (step.error == NOT_BEGUN or step.error.type == GiveUp.__name__):
             return None
-        return StoredStep(is_completed=False, arguments=await self._arguments.read(name, step.begun_seq))
+        arguments = await self._arguments.read(name, step.begun_seq)
+        return StoredStep(is_completed=False, arguments=arguments, attempt=step.attempt)
 
     async def _store_again(self, name: str, result: JSON, cause: str) -> JSON:
         return await self.agent.step(name, returning(result), on_ambiguous="retry", on_failed="retry", cause=cause)

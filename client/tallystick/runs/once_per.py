@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from tallystick._inspection.closures import has_other_closure
@@ -13,13 +14,19 @@ from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.identity import STEP, function_name
-from tallystick.runs.log import returning
+from tallystick.runs.log import StoredStep, returning
 from tallystick.runs.replay import Call, Invoke, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Caller
 from tallystick.runs.step_function import StepCall, StepFunction
 
 _UNKNOWN: Final = frozenset({Reason.STEP_AMBIGUOUS, Reason.STEP_FAILED})
+_OF_OTHER_RUN: Final = (
+    "was begun by another run with other arguments, and has no result. Look up its effect_key at the service. If you "
+    "answer yes, the call is repeated with that run's arguments to get its result. If you answer no, it is made with "
+    "this run's arguments"
+)
+"""A worker refuses a stored question that differs from its own, so this text must stay."""
 
 
 class OnceSteps:
@@ -28,6 +35,7 @@ class OnceSteps:
     def __init__(self, replay: Replay, asking: Asking) -> None:
         self._replay, self._asking = replay, asking
         self._first_calls: dict[str, tuple[str, StepFunction, object]] = {}
+        self._adopted: set[str] = set()
 
     def describe(self, caller: Caller, call: StepCall) -> Call:
         """Return the call of a step that happens once, unless it would get the result of another.
@@ -63,8 +71,24 @@ class OnceSteps:
     def make(self, call: Call, step_call: StepCall, invoke: Invoke) -> Awaitable[JSON]:
         """Make a call that has no outcome yet, and store its result."""
         if step_call.step.takes_key:
-            return make_with_first_arguments(self._replay, call, step_call, invoke)
+            return self._make_keyed(call, step_call, invoke)
         return self._make_unkeyed(call, step_call, invoke)
+
+    async def _make_keyed(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
+        """A strict run uses the arguments of another run only if a person says that their effect has happened."""
+        if (found := call.found) and self._replay.divergence.is_strict and self._is_others(call.name, found, step_call):
+            if await self._asking.has_happened(call, str(found.attempt), f"step {call.name!r} {_OF_OTHER_RUN}"):
+                self._adopted.add(call.name)  # Its next attempts are this run's own, as a replay would find.
+            else:
+                call.found = replace(found, arguments=None)
+        return await make_with_first_arguments(self._replay, call, step_call, invoke)
+
+    def _is_others(self, name: str, found: StoredStep, step_call: StepCall) -> bool:
+        """Return whether the last attempt at a step had other arguments, and isn't known to be one of this run."""
+        own = self._replay.stored.lasting.get(name)
+        if name in self._adopted or (own and own.step and own.step.attempt == found.attempt and not own.may_be_foreign):
+            return False
+        return found.arguments is not None and step_call.with_given(found.arguments).digest != step_call.digest
 
     async def _make_unkeyed(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
         """Run a step whose service has no keys. If it may have happened, a person says whether it did."""
@@ -81,7 +105,7 @@ class OnceSteps:
             return await self._replay.with_retries(
                 call, step_call.step, lambda _: self._replay.attempt(call, step_call, invoke)
             )
-        if await self._asking.has_happened(call, unknown):
+        if await self._asking.has_happened(call, unknown.metadata.get("attempt", ""), unknown.message):
             return await self._replay.log.step(name, returning(None), repeats=True)
         return await self._replay.attempt(call, step_call, invoke)
 

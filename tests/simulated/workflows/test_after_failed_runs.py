@@ -1,11 +1,14 @@
 """What a failed run and the later runs of its agent do to each other."""
 
+import asyncio
+
 import pytest
 
 import tallystick
 from tallystick import Mutation, ops
+from tallystick.runs.asking import is_asked_by_tallystick
 from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, simulated
 from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
@@ -93,6 +96,89 @@ async def test_a_run_says_that_it_has_used_the_arguments_of_a_failed_one(cluster
         await has_status(run := await client.agent("a").start(pays, amount), "done")
     assert happened == [400, 400]
     assert ("arguments of an unfinished call" in str((await run.info()).warnings)) == (amount != 400)
+
+
+async def question_of(client, run):
+    await has_status(run, "waiting")
+    (question,) = [each async for each in client.questions()]
+    assert is_asked_by_tallystick(question)  # So no customer can answer it.
+    return question
+
+
+@pytest.mark.parametrize("answer", [True, False])
+@simulated()
+async def test_a_strict_run_asks_before_it_uses_the_arguments_of_a_failed_one(cluster, client, answer):
+    async with client.worker(pays, strict=True):
+        await has_status(await client.agent("a").start(pays, 500), "failed")
+        question = await question_of(client, run := await client.agent("a").start(pays, 50))
+        assert happened == [500]
+        assert question.value.startswith("Did pay:7 happen?")
+        assert "50" not in question.value
+        assert [each.is_safe for each in await client.check_runs(pays, strict=True)] == [True]
+        await client.answer(question.id, answer)
+        await has_status(run, "done")
+    assert happened == [500, 500 if answer else 50]
+    assert len((await run.info()).warnings) == answer
+
+
+@simulated()
+async def test_a_strict_run_does_not_ask_about_equal_arguments(cluster, client):
+    async with client.worker(pays, strict=True):
+        await has_status(await client.agent("a").start(pays, 500), "failed")
+        await has_status(await client.agent("a").start(pays, 500), "done")
+    assert happened == [500, 500]
+
+
+@tallystick.step(name="mail_once", once_per="order", attempts=1)
+async def mail_once(order, text, *, effect_key):
+    happened.append(text)
+    if "hangs" in text and len(happened) == 1:
+        await asyncio.sleep(3600)
+    if "refused" in text:
+        raise tallystick.GiveUp(ValueError())
+    if "fails" in text and "mended" not in happened:
+        raise ConnectionError
+
+
+@tallystick.workflow(strict=True)
+async def mails_once(agent, text):
+    await mail_once(7, f"{text} {len(happened)}")
+
+
+@pytest.mark.parametrize("text", ["hangs", "fails"])
+@simulated()
+async def test_a_strict_run_repeats_its_own_call_without_a_question(cluster, client, text):
+    async with killed_afterwards(cluster, mails_once):
+        run = await client.agent("a").start(mails_once, text)
+        await (has_status(run, "failed") if text == "fails" else has_happened("hangs 0"))
+    if text == "fails":
+        happened.append("mended")
+        await run.retry()
+    async with client.worker(mails_once):
+        await has_status(run, "done")
+    assert happened[0] == happened[-1] == f"{text} 0"
+
+
+@simulated()
+async def test_a_strict_run_does_not_ask_about_a_call_that_gave_up(cluster, client):
+    async with client.worker(mails_once):
+        await has_status(await client.agent("a").start(mails_once, "refused"), "failed")
+        await has_status(await client.agent("a").start(mails_once, "better"), "done")
+    assert happened == ["refused 0", "better 1"]
+
+
+@simulated()
+async def test_a_retry_asks_if_a_later_run_has_tried_other_arguments(cluster, client):
+    async with client.worker(mails_once):
+        await has_status(first := await client.agent("a").start(mails_once, "fails first"), "failed")
+        later = await client.agent("a").start(mails_once, "fails later")
+        await client.answer((await question_of(client, later)).id, value=False)
+        await has_status(later, "failed")
+        happened.append("mended")
+        await first.retry()
+        await client.answer((await question_of(client, first)).id, value=False)
+        await has_status(first, "done")
+    assert happened == ["fails first 0", "fails later 1", "mended", "fails first 3"]
 
 
 async def pays_in_plain_run(agent, amount):
