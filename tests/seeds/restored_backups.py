@@ -121,12 +121,12 @@ def check_restored(
         return cluster.run(lambda cluster: _check(cluster, saved, records))
 
 
-def restore_all(cluster: SimCluster, saved: Saved) -> None:
-    """Restore the data folders of a cluster that has not started yet."""
+def restore_all(cluster: SimCluster, saved: Saved, *, time_unix_ms: int = 0) -> None:
+    """Restore the data folders of a cluster that has not started yet. With a time, that raises its epochs."""
     assert cluster.folder is not None
     source = cluster.folder / "backup.tar"
     source.write_bytes(saved.data)
-    restore_id = RestoreId(cluster.rng.randint(2, 2**32 - 1))
+    restore_id = RestoreId(cluster.rng.randint(2, 2**32 - 1), time_unix_ms=time_unix_ms)
     for node in cluster.nodes.values():
         node.config = replace(node.config, cluster_id=CLUSTER_ID)
         members = Members.of(Member(m.node_id, m.client_endpoint, m.peer_endpoint) for m in node.config.members)

@@ -37,6 +37,11 @@ class Session:
         """Return the number above which new epochs must be, after a response with a revision of this group."""
         return self._epoch_floor if group == self._floor_group else 0
 
+    @property
+    def restored_unix_ms(self) -> int:
+        """When the cluster was last restored, or 0. A restore sets the floor to its own time in microseconds."""
+        return self._epoch_floor // 1000
+
     def saw(self, revision: common_pb2.Revision | Revision) -> None:
         """Record a revision if it is the highest of its group."""
         group, position = revision.group, revision.position

@@ -29,6 +29,7 @@ from tallystick.workflows.delays import Delays
 from tallystick.workflows.ending import Ending
 from tallystick.workflows.late_spending import LateSpending
 from tallystick.workflows.new_errors import note_if_in_handler
+from tallystick.workflows.restores import Restore
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
@@ -62,10 +63,11 @@ class WorkflowControl:
         suspension: Suspension,
         cancellation: Cancellation,
         cuts: CutWaits | None = None,
+        restore: Restore | None = None,
     ) -> None:
         self._stored, self._store, self._output, self._delays = stored, store, output, delays
         self._code, self._suspension, self._cancellation = code, suspension, cancellation
-        self._cuts = cuts
+        self._cuts, self._restore = cuts, restore
         self._call_count = 0
         self._entering: list[str] = []
         self.late_spending: Final = LateSpending(stored, output, delays)
@@ -115,6 +117,8 @@ class WorkflowControl:
                 await self._cuts.withdraw_questions()
             await self.ending.hold(call)
             await self._suspension.before_making(call.caller.scope)
+            if self._restore:
+                self._restore.call_is_made(call)
         if _may_undo(call):
             for each in call.caller.scope.chain:
                 each.failures.step_runs(call.label, call.caller.handling)

@@ -84,6 +84,8 @@ class CurrentRun:
             scope.report("effect_key", scope.inside, uses_key=True)
         if scope.on_key_read:
             scope.on_key_read()
+        if (execution := execution_of(scope)) and execution.restore.concerns_run and not scope.run.has_ended:
+            scope.run.loop.call_soon_threadsafe(execution.restore.key_is_taken, scope.inside)
         scope.has_read_key = True
         return hashlib.sha256(
             "\n".join([scope.run.effect_seed, *scope.run.agent[:2], scope.inside]).encode()

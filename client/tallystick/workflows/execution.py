@@ -54,6 +54,7 @@ from tallystick.workflows.hold import Hold
 from tallystick.workflows.new_errors import stored_traceback
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.overwrites import Overwrites
+from tallystick.workflows.restores import Restore
 from tallystick.workflows.saves import Saves
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import Duration
@@ -179,8 +180,9 @@ class Execution:
         self.waits: Final[Waits] = Waits(self.run, stored, self.store, self._people, lease, *parts)
         self._delays = Delays(stored, self._replay.notes, self.waits, self.suspension)
         self._step_output = StepOutput(stored, self.store, self._agent_log, self._output)
+        self.restore: Final = Restore(stored, self._replay, self._calls.session.restored_unix_ms)
         self.control: Final = WorkflowControl(
-            stored, self.store, self._step_output, self._delays, *parts, self.waits.cuts
+            stored, self.store, self._step_output, self._delays, *parts, self.waits.cuts, self.restore
         )
         self._hold = Hold(self.run, stored, self._people, self.waits, *parts[1:], is_strict=self.is_strict)
         stored_path = self._calls.runtime.stored_path
