@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeAlias
 from tallystick._client import Client
 from tallystick._model.json import JSON, check_text
 from tallystick._shared.calls import calls_of
-from tallystick.errors import NotFound
+from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.history.earlier_attempt import pinned_key
 from tallystick.http import limits
 from tallystick.http.read_queue import ReadQueue
@@ -21,7 +21,7 @@ from tallystick.workflows.arguments import Input, without_details
 from tallystick.workflows.decorator import stored_call
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import WorkflowStore, has_status, status_numbers
-from tallystick.workflows.values import RunInfo, RunStatus, run_info
+from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, run_info
 
 OnProgress: TypeAlias = Callable[[workflow_pb2.RunInfo, int], Awaitable[None]]
 """Gets a run, and the seq up to which its output has been yielded."""
@@ -97,12 +97,19 @@ class Store:
         return run, without_details(await self._workflows.load(run.arguments))
 
     async def failures(self, run: workflow_pb2.RunInfo) -> AsyncGenerator[tuple[dict[str, Any], int], None]:
-        """Yield the failures of a run and of the descendants that are retried with it, each with the count so far."""
+        """Yield the failures of a run and of the descendants that are retried with it, each with the count so far.
+
+        Raises:
+            Conflict: one of them hasn't ended, so it may yet fail and be retried with the run.
+        """
         names = [(run.agent, run.id)]
         for at, name in enumerate(names):
             found = None if at else run
             with suppress(NotFound):  # A child that was deleted isn't retried.
                 found = found or (await self._workflows.get(*name)).run
+            if found and not STATUSES[found.status].has_ended:
+                text = f"run {run.id!r} has a child that is still at work. Retry the run when its children have ended"
+                raise Conflict(text, reason=Reason.RUN_CONFLICT, metadata={"run": run.id})
             failure = await self._workflows.failure(found) if found else {}
             names += [(each[0], each[1]) for key in ("children", "unawaited") for each in failure.get(key, ())]
             yield failure, len(names)

@@ -247,6 +247,10 @@ async def team(agent):
     await runs[0].result()
 
 
+async def newest_run(client, agent):
+    return client.agent(agent).get_run([run async for run in client.runs(agent=agent)][0].id)
+
+
 async def has_failed(run):
     with pytest.raises(OSError):  # noqa: PT011 - the errors of the steps above
         await run.result(timeout_s=60)
@@ -281,9 +285,13 @@ async def test_she_does_not_retry_a_failure_that_does_not_say_what_has_followed_
 
 
 @pytest.mark.parametrize("options", [{"start": {team: []}}])
-async def test_a_retry_reads_each_run_once_and_says_if_they_are_too_many(http, client, monkeypatch):
+async def test_a_retry_reads_each_run_once_and_needs_a_small_team_that_has_ended(http, client, monkeypatch):
     async with client.worker(team, payout):
         path = await has_failed(await client.agent(NAME).start(team))
+        await has_failed(sibling := await newest_run(client, "member/1"))
+    await sibling.retry()
+    assert refusal(await http.post(path)) == (409, "RUN_CONFLICT")  # The sibling may yet refund something.
+    await sibling.cancel(force=True)
     read, get = [], WorkflowStore.get
 
     def counted(self, agent, *args, **options):
