@@ -247,8 +247,9 @@ async def team(agent):
     await runs[0].result()
 
 
-async def newest_run(client, agent):
-    return client.agent(agent).get_run([run async for run in client.runs(agent=agent)][0].id)
+async def only_run(client, agent):
+    [run] = [each async for each in client.runs(agent=agent)]
+    return client.agent(agent).get_run(run.id)
 
 
 async def has_failed(run):
@@ -288,7 +289,7 @@ async def test_she_does_not_retry_a_failure_that_does_not_say_what_has_followed_
 async def test_a_retry_reads_each_run_once_and_needs_a_small_team_that_has_ended(http, client, monkeypatch):
     async with client.worker(team, payout):
         path = await has_failed(await client.agent(NAME).start(team))
-        await has_failed(sibling := await newest_run(client, "member/1"))
+        await has_failed(sibling := await only_run(client, "member/1"))
     await sibling.retry()
     assert refusal(await http.post(path)) == (409, "RUN_CONFLICT")  # The sibling may yet refund something.
     await sibling.cancel(force=True)
