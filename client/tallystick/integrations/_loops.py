@@ -80,7 +80,10 @@ UNRELEASED: Final = "This call has finished, but the turn ended before its resul
 
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
 _MILLION: Final = 1_000_000
-_NO_TOKENS: Final = "has reported no tokens. If it streams, let its client ask for them, as with include_usage"
+_NO_TOKENS: Final = (
+    "has reported no tokens. If it streams, let its client ask for them, with stream_usage=True in LangChain or "
+    "include_usage=True in OpenAI's SDKs"
+)
 _OF_LIMIT: Final = ("limit", "limit_key", "limit_units")
 _OUTLINED_VALUES: Final = 2000
 _SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)
@@ -151,6 +154,7 @@ class LoopOptions:
     def report(self, model: str, input_tokens: int, output_tokens: int, *, is_cut: bool = False) -> None:
         """Add one model call to the usage of the current step. Raises `Invalid` if a budget can't count it."""
         unknown: dict[str, str] = {}
+        scope = (current.run.payer or current) if (current := CURRENT.get()) else None
         if has_tokens := input_tokens or output_tokens:
             usage(input_tokens=input_tokens, output_tokens=output_tokens)
         else:
@@ -162,8 +166,8 @@ class LoopOptions:
         elif _dollars(price, model, _MILLION, _MILLION):  # A free model needs no counts.
             unknown["dollars"] = _NO_TOKENS
             if not is_cut:
-                warn_once(f"the model {model!r} {_NO_TOKENS}")
-        execution = execution_of(scope.run.payer or scope) if (scope := CURRENT.get()) else None
+                (scope.run.warn if scope else warn_once)(f"the model {model!r} {_NO_TOKENS}")
+        execution = execution_of(scope) if scope else None
         for name, why in unknown.items():
             if execution and name in execution.budgeted:
                 text = f"the budget for {name} can't count a call, since the model {model!r} {why}"

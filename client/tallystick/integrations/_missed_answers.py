@@ -117,6 +117,7 @@ def lost_answer_error(caller: str) -> Invalid:
     """Return the error for a tool or task that would continue without an answer that wasn't a plain yes."""
     return Invalid(
         f"{caller} no longer reaches the question or interrupt at which it has waited, so it could ignore a no. "
-        "Deploy the earlier code and retry the run, or send the message again in a new run",
+        "If a deploy has caused this, deploy the earlier code and retry the run. If a condition decides whether to "
+        "ask, compute it in a step, and send the message again in a new run",
         metadata={"loop": ""},
     )

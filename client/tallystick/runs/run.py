@@ -334,6 +334,12 @@ class Run:
 
     # Checks of the code
 
+    def warn(self, warning: str) -> None:
+        """Log a warning once, and give it to the run if that is a workflow's. Any thread may call this."""
+        pitfalls.warn_once(warning)
+        if self.workflow and not self.has_ended:
+            self.loop.call_soon_threadsafe(self.replay.notes.warn, warning)
+
     def used_outside_steps(self) -> None:
         """Record that the run's code reads or writes its own agent, and warn if the run has steps."""
         if not (self._own_use or self.has_ended):

@@ -7,11 +7,9 @@ from datetime import datetime
 from typing import Any, Final
 
 from tallystick._frameworks import is_in_new_agent
-from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid
 from tallystick.runs.current import FRAMEWORK_LOOPS
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.workflows.execution import execution_of
 
@@ -74,7 +72,7 @@ class CurrentRun:
         if not scope.inside and FRAMEWORK_LOOPS.get():
             raise Invalid("each replay repeats hooks and output functions, so they have no effect_key. Call a step")
         if scope.effect_key is not None and is_in_new_agent(scope.context, counts_graphs=not CURRENT.is_narrowed):
-            _warn_of_shared_key(scope)
+            scope.run.warn(_SHARED_KEY)  # The agent may show the error only to its model, and seem to succeed.
             raise Invalid(_SHARED_KEY, metadata={"loop": ""})
         if scope.effect_key != "":
             return scope.effect_key
@@ -103,13 +101,6 @@ def current_run() -> CurrentRun | None:
     """
     scope = CURRENT.get()
     return CurrentRun(scope) if scope and (not scope.run.has_ended or _is_finishing(scope)) else None
-
-
-def _warn_of_shared_key(scope: Scope) -> None:
-    """The agent may show the error only to its model, and the run would then seem to have succeeded."""
-    warn_once(_SHARED_KEY)
-    if (run := scope.run).workflow and not run.has_ended:
-        run.loop.call_soon_threadsafe(run.replay.notes.add_warning, digest_of(["shared key"]), _SHARED_KEY)
 
 
 def _is_finishing(scope: Scope) -> bool:

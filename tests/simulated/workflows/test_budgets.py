@@ -283,9 +283,22 @@ async def test_a_direct_call_that_would_lose_its_budget_is_refused(cluster, clie
     assert happened == ["paid"]
 
 
-def test_a_priced_model_without_tokens_gets_a_warning(caplog):
+@tallystick.step
+async def uncounted_reply():
     LoopOptions(None, None, {"input_tokens": 1, "output_tokens": 1}).report("uncounted", 0, 0)
+
+
+@tallystick.workflow
+async def asks_uncounted_model(agent):
+    await uncounted_reply()
+
+
+@simulated()
+async def test_a_priced_model_without_tokens_gets_a_warning(cluster, client, caplog):
+    async with client.worker(asks_uncounted_model):
+        await has_status(run := await client.agent("a").start(asks_uncounted_model), "done")
     assert "'uncounted' has reported no tokens" in caplog.text
+    assert ["stream_usage=True" in each for each in (await run.info()).warnings] == [True]
 
 
 @simulated()

@@ -79,7 +79,7 @@ class GraphDefaults(BaseCallbackHandler):
 
     def _warn(self, call: ApprovedCall, *, is_restored: bool) -> None:
         for warning in call.warnings(is_restored=is_restored):
-            self._run.loop.call_soon_threadsafe(self._run.replay.notes.warn, warning)
+            self._run.warn(warning)
 
     def _call(self, ns: str, tool: str, arguments: object) -> ApprovedCall:
         return ApprovedCall(tool, arguments, json.loads(self.asked[path := _path(ns, tool)]), self._schema(path))
