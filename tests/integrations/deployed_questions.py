@@ -7,10 +7,11 @@ import pytest
 
 import tallystick
 from tests.integrations import durable_scenario
-from tests.integrations.durable_scenario import SCRIPTS, simulate, world
+from tests.integrations.durable_scenario import SCRIPTS, shown_output, simulate, world
 from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.simulated.workflows.harness import has_status, killed_afterwards
-from tests.simulated.workflows.test_deploys import is_held, think
+from tests.simulated.workflows.test_deploys import code, is_held, think
+from tests.simulated.workflows.test_turn_inputs import look_up, repeat_until_it_goes_on
 from tests.wait import until
 
 
@@ -79,6 +80,34 @@ class DeployedQuestions:
                 await client.agent("ann").send("go on")
                 await run.result(timeout_s=60)
             assert list(world.bank.values()) == [-5]
+
+        simulate(scenario)
+
+    def test_a_retry_makes_a_new_turn_between_two_stored_ones(self):
+        async def body(agent):
+            replies, errors = [], []
+            for text in ("twice", "both", "buy"):
+                try:
+                    replies.append(await self.say(await look_up(text), asks=False))
+                except ConnectionError as error:
+                    errors.append(error)
+            if errors:
+                raise errors[0]
+            await agent.receive()
+            return replies
+
+        async def scenario(_cluster, client):
+            PROGRAM["body"], code.missing = body, ["both"]
+            async with client.worker(replayed):
+                await has_status(run := await client.agent("ann").start(replayed), "failed")
+                code.missing = []
+                await run.retry()
+                assert await repeat_until_it_goes_on(run) == 1
+                await client.agent("ann").send("go on")
+                assert await run.result(timeout_s=60) == ["done: twice", "done: both", "done: buy"]
+            assert "".join(await shown_output(run)) == "done: twicedone: buydone: both"
+            assert (list(world.bank.values()), (await run.info()).warnings) == ([3, 4, 9, 9, -5, 3, 4], ())
+            assert set(world.begun.values()) == {1}
 
         simulate(scenario)
 

@@ -49,22 +49,21 @@ def is_cut_for_good(scope: Scope) -> bool:
 @contextmanager
 def ending_in_order(scope: Scope, loop_id: JSON) -> Iterator[None]:
     """Let a loop end before the same calls in each replay, although a framework is slower than their stored results."""
-    replay, key = scope.run.replay, digest_of(["overtaken", loop_id])
     if scope.inside or (execution := execution_of(scope)) is None:
         yield
         return
-    note = replay.notes.get(BEGUN, key)
+    note = scope.run.replay.notes.get(BEGUN, digest_of(["overtaken", loop_id]))
     try:
         with scope.order.ending_before(note.value["calls"] if note else ()):
             yield
     except Exception:
-        _note_overtaken(scope, execution, key)
+        _note_overtaken(scope, execution, loop_id)
         raise
-    _note_overtaken(scope, execution, key)
+    _note_overtaken(scope, execution, loop_id)
 
 
-def _note_overtaken(scope: Scope, execution: Execution, key: str) -> None:
-    replay = scope.run.replay
+def _note_overtaken(scope: Scope, execution: Execution, loop_id: JSON) -> None:
+    replay, key = scope.run.replay, digest_of(["overtaken", loop_id])  # The loop may have got another turn meanwhile.
     own = set(contestants_in(scope))  # Of any other race only the end is held back, which can't change its winner.
     calls = (each for each in execution.cancellation.progress.open.values() if own.issuperset(each.contestants))
     own_races = {each.race for each in own}

@@ -1,73 +1,163 @@
-"""Notice that a deploy has given a stored turn of a framework's agent an input that may mean something else.
+"""Notice that a deploy or a retry has given a stored turn of a framework's agent an input that may mean something else.
 
 A turn is found by its place, so its prompts may change. But if the input changes after a new or changed call, that call
 may have chosen another order or customer, and the turn's stored calls would still be about the earlier one.
+
+After `repeat`, the loop is a new turn, and the stored one goes to the first later call that has its input.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Final, cast
 
 from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
 from tallystick.integrations._loop_changes import may_have_handled_error, unasked_steps
-from tallystick.runs.notes import BEGUN
+from tallystick.integrations._loop_moves import Displaced, Inputs, Moves
+from tallystick.runs.candidates import repeat_key
+from tallystick.runs.divergence import Decision
+from tallystick.runs.equal_calls import Origin
+from tallystick.runs.equal_questions import call_key
+from tallystick.runs.identity import call_digest, call_name, call_parts
+from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT
 from tallystick.runs.replay import Call
-from tallystick.runs.scope import Scope
+from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.execution import execution_of
 
+NEW_TURN: Final = "answer `repeat`. That begins a new turn, and a later call with the earlier input gets the stored one"
+
 
 class LoopInput:
-    """What one loop was given.
+    """What one loop was given, and which turn it therefore is.
 
     Args:
         name: that of its agent.
+        place: its kind, its key and its position, as in `_loop_moves.py`.
         tasks: those whose outcomes can reach its input. The first one runs the agent.
         digest: that of its prompt and context.
+        check_order: gets a count, a topic and its details, and refuses them if they were stored for another turn.
+
+    Attributes:
+        id: that of the loop. The count in this list can change until the loop's first call.
     """
 
-    def __init__(self, scope: Scope, name: str, tasks: Sequence[object], digest: str) -> None:
-        self.digest = digest
-        self._scope, self._name, self._tasks = scope, name, tasks
+    def __init__(
+        self,
+        scope: Scope,
+        name: str,
+        place: tuple[str, str, int],
+        tasks: Sequence[object],
+        digest: str,
+        check_order: Callable[[int, str, object], None],
+    ) -> None:
+        kind, key, self._position = place
+        self._scope, self._replay, self._name, self._tasks = scope, scope.run.replay, name, tasks
+        self._moves, self._check_order = Moves(scope, kind, key), check_order
+        self.id: Final[list[JSON]] = [kind, key, self._moves.count_at(self._position)]
+        self.digest = self._prompt = digest
+        self._offered = [each for each in self._moves.displaced if each.position < self._position]
+        self._topics: dict[str, object] = {}
+        self._lock, self._is_checked = asyncio.Lock(), False
+        self._add_topic("prompt", None)
+
+    @property
+    def count(self) -> int:
+        """The count of its turn, which is negative if `repeat` has begun that."""
+        return cast("int", self.id[2])
 
     def add(self, details: object) -> None:
         """Take what else the loop was given, such as instructions. Call this before its first call."""
         self.digest = digest_of([self.digest, repr(details)])
+        self._add_topic("details", details)
+
+    def _add_topic(self, topic: str, details: object) -> None:
+        self._topics[topic] = details
+        if not self._offered:  # Otherwise, its turn isn't known yet.
+            self._check_order(self.count, topic, details)
+
+    def _take_turn(self) -> None:
+        self.id[2], self._offered = self._moves.count_at(self._position), []
+        for topic, details in self._topics.items():
+            self._check_order(self.count, topic, details)
 
     def note_first_call(self, name: str) -> None:
         """Count the loop as an outcome of its caller, since a framework makes its calls in tasks of its own."""
-        replay = self._scope.run.replay
-        stored = replay.stored.get(name)
-        replay.newest_outcomes.add(self._scope, "", stored.seq if stored else math.inf, self._tasks[0])
+        stored = self._replay.stored.get(name)
+        self._replay.newest_outcomes.add(self._scope, "", stored.seq if stored else math.inf, self._tasks[0])
 
-    async def check(self, call: Call) -> None:
-        """Hold the run or warn, if the loop's stored first call had another input and now follows a changed call."""
-        replay, execution, key = self._scope.run.replay, execution_of(self._scope), digest_of(["input", call.name])
-        turn, kept = replay.stored.get(call.name), replay.notes.get(BEGUN, key)
-        if turn is None or not turn.seq or call.is_kept or (execution and execution.cancellation.is_wanted):
-            return
-        since_seq = (kept.seq or math.inf) if kept else turn.seq
-        follows_new_call = replay.newest_outcomes.of_tasks(self._scope, self._tasks) > since_seq
-        if not kept and may_have_handled_error(self._scope, turn):  # The call that had failed may be in any task.
-            follows_new_call = True
-        if not (follows_new_call or (not kept and replay.stored.may_have_unasked_before(self._scope, turn.seq))):
-            return
-        with self._scope.order.looking():
-            if (await replay.origins.at(turn.seq)).turn_input in ("", self.digest):
+    async def find_turn(self, label: str, place: JSON) -> None:
+        """Take a displaced turn that has the loop's input, unless its own has that too. Name the loop's first call."""
+        async with self._lock:
+            if not self._offered:
                 return
-        if (kept and kept.value["input"] == self.digest) or not (follows_new_call or await self._has_passed_step(turn)):
-            return
+            with self._calling():
+                own = self._first_call(label, place)
+                inputs = _inputs_in(await self._origin_of(own)) if own else Inputs()
+            if found := _best_fit(Inputs(self.digest, self._prompt), inputs, self._offered):
+                mark = self._mark(found.turn)
+                marks = [each for each in self._replay.notes.of_kind(DIVERGED) if each.value["new"] == mark]
+                self._moves.insert(self._position, found, marks)
+            self._take_turn()
+
+    async def check(self, label: str, place: JSON) -> None:
+        """Hold the run or warn, if the loop's stored first call had another input and now follows a changed call."""
+        async with self._lock:
+            if not self._is_checked and (turn := self._first_call(label, place)) and self._is_replayed(turn):
+                with self._calling():
+                    if await self._has_other_input(turn):
+                        await self._diverge(turn)
+            self._is_checked = True
+
+    async def repeat(self, turn: StoredCall, decision: Decision) -> None:
+        """Make the loop a new turn. As with a step, the stored one is replaced only if the person has named it."""
+        notes, origin = self._replay.notes, await self._origin_of(turn)
+        for each in await self._calls_of_turn(origin):
+            notes.add(DIVERGED, each.id if decision.is_named else repeat_key(each), {"new": self._mark(self.count)})
+        self._moves.displace(self._position, Inputs() if decision.is_named else _inputs_in(origin), decision.hold)
+        self._take_turn()
+        await notes.write()
+
+    def _is_replayed(self, turn: StoredCall) -> bool:
+        """Return whether the loop would get the stored outcome of its own first call, and go on from there."""
+        notes, execution = self._replay.notes, execution_of(self._scope)
+        if notes.get(KEPT, turn.id) or (execution and execution.cancellation.is_wanted):
+            return False
+        return self._replay.has_result(turn.name) or bool(notes.get(FAILURE, call_key(call_parts(turn.name)[1], 1, 1)))
+
+    async def _has_other_input(self, turn: StoredCall) -> bool:
+        scope, replay = self._scope, self._replay
+        kept = replay.notes.get(BEGUN, _kept_key(turn))
+        since_seq = (kept.seq or math.inf) if kept else turn.seq
+        follows_new_call = replay.newest_outcomes.of_tasks(scope, self._tasks) > since_seq
+        if not kept and may_have_handled_error(scope, turn):  # The call that had failed may be in any task.
+            follows_new_call = True
+        if not (follows_new_call or (not kept and replay.stored.may_have_unasked_before(scope, turn.seq))):
+            return False
+        stored = _inputs_in(await self._origin_of(turn)).whole
+        if stored in ("", self.digest) or (kept and kept.value["input"] == self.digest):
+            return False
+        return follows_new_call or await self._has_passed_step(turn)
+
+    async def _diverge(self, turn: StoredCall) -> None:
+        notes, decide, key = self._replay.notes, self._replay.divergence.decide, _kept_key(turn)
         problem = (
             f"it gives agent {self._name!r} another input than before, after a call that is new or has changed. The "
             "agent's stored replies, tool calls and approvals belong to the earlier input"
         )
-        call.has_other_input, decide = True, replay.divergence.decide
-        if decide and (decision := await decide(call, [turn], problem)):
-            replay.notes.replace(BEGUN, key, {"input": self.digest}, [decision.hold])
+        advice = f"Unless both inputs mean the same, {NEW_TURN}"
+        call = Call(self._scope.caller(), turn.label, "", name=turn.name, key=key)
+        if not (decide and (decision := await decide(call, [turn], f"{problem}. {advice}"))):
+            notes.warn(f"a run goes another way in its replay: {problem}, and the run uses them", key)
+        elif decision.keeps:
+            notes.replace(BEGUN, key, {"input": self.digest}, [decision.hold])
         else:
-            replay.notes.warn(f"a run goes another way in its replay: {problem}, and the run uses them", key)
-        await replay.notes.write()
+            await self.repeat(turn, decision)
+        await notes.write()
 
     async def _has_passed_step(self, turn: StoredCall) -> bool:
         """Return whether the code has passed over an earlier step. This also shows changes in tasks and threads."""
@@ -78,3 +168,58 @@ class LoopInput:
             return [each for each in steps if not (each.origin.is_skippable or may_have_handled_error(scope, each))]
 
         return bool((passed := await find()) and await scope.run.replay.divergence.after_other_tasks(passed, find))
+
+    async def _calls_of_turn(self, first: Origin) -> list[StoredCall]:
+        """Return the stored calls of the loop's turn and those inside them, given the origin of its first one."""
+
+        def is_own(stored: StoredCall) -> bool:
+            origin = stored.origin
+            if not origin.has_identity(digest_of(self.id[1:])) or "".join(origin.outer_ids[-1:]) != self._scope.id:
+                return False
+            if origin.effect:
+                return origin.effect == digest_of(self.id[0])
+            if stored.label.startswith("model/"):
+                return stored.label == f"model/{self._name}"
+            return origin.identity == first.identity  # Only the input is left to show which agent has made it.
+
+        with self._scope.order.looking():
+            unasked = await self._replay.divergence.candidates.unasked(self._scope)
+        own = {each.id for each in unasked if is_own(each)}
+        return [each for each in unasked if not own.isdisjoint([each.id, *each.origin.outer_ids])]
+
+    def _first_call(self, label: str, place: JSON) -> StoredCall | None:
+        digest = call_digest(label, self._scope.inside, {"loop": self.id, "place": place})
+        stored = self._replay.stored.get(call_name(self._scope.run.name, label, digest, 1))
+        return stored if stored and stored.seq else None
+
+    async def _origin_of(self, stored: StoredCall) -> Origin:
+        with self._scope.order.looking():
+            return await self._replay.origins.at(stored.seq)
+
+    def _mark(self, count: int) -> str:
+        """Return what the notes about the calls of a displaced turn have in place of the name of a new call."""
+        return digest_of([self._scope.id, *self.id[:2], count])
+
+    @contextmanager
+    def _calling(self) -> Iterator[None]:
+        execution = execution_of(self._scope)
+        with execution.suspension.calling(self._scope) if execution else nullcontext(), outside_runs():
+            yield
+
+
+def _kept_key(turn: StoredCall) -> str:
+    return digest_of(["input", turn.name])
+
+
+def _inputs_in(origin: Origin) -> Inputs:
+    return Inputs(origin.turn_input, origin.identity.partition("/")[2])
+
+
+def _best_fit(given: Inputs, own: Inputs, offered: list[Displaced]) -> Displaced | None:
+    """The whole input counts first. A turn that shares only the prompt and context leads to another hold."""
+    for at, digest in enumerate(given):
+        if own[at] == digest:
+            break
+        if found := next((each for each in offered if each.inputs[at] == digest), None):
+            return found
+    return None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import Counter, deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from datetime import date
 from enum import Enum
 from functools import cached_property, partial
+from itertools import count as count_from
 from itertools import islice
 from numbers import Number
 from pathlib import PurePath
@@ -42,6 +43,7 @@ from tallystick.integrations._loop_changes import (
 from tallystick.integrations._loop_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations._loop_ends import LoopEnd, ending_in_order, is_cut_for_good
 from tallystick.integrations._loop_inputs import LoopInput
+from tallystick.integrations._loop_moves import Moves
 from tallystick.integrations._loop_races import check_race, take_count
 from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.integrations._ported_loops import PortCheck
@@ -55,6 +57,7 @@ from tallystick.runs.identity import call_digest, call_name, call_parts
 from tallystick.runs.notes import BEGUN, DIVERGED, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
+from tallystick.runs.replay import Call
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import step_function
@@ -193,7 +196,7 @@ def _dollars(price: Price, model: str, input_tokens: int, output_tokens: int) ->
 
 @dataclass(frozen=True, eq=False)
 class Loop:
-    """One run of a framework's agent. Its `id` has the agent's name, the key and a count."""
+    """One run of a framework's agent. Its `id` has the agent's name, the key and a count, as in `LoopInput`."""
 
     name: str
     id: JSON
@@ -265,6 +268,9 @@ class Loop:
             on_outcome: gets the result whenever it becomes known, even if a cancel then keeps it from the caller.
         """
         outer, cut = _scope(), asyncio.Event()
+        if self.given and not self._labels:
+            await self.find_turn(label, place)
+            await self.given.check(label, place)
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
         given = None if self._labels else self.given
         if not (self._labels or self.has_begun(label, place)):
@@ -320,7 +326,6 @@ class Loop:
             only_asks=only_asks,
             on_admitted=note_unsaved,
             turn_input=given.digest if given else "",
-            on_replayed=given.check if given else None,
             may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
         )
         async with end.calling(label, call_digest(label, outer.inside, {"loop": self.id, "place": place})) as name:
@@ -341,6 +346,15 @@ class Loop:
             if call := self._open_calls.pop(name, None):
                 call.on_outcome(result)
             return result
+
+    async def find_turn(self, label: str, place: JSON) -> None:
+        """Before the loop's first call, choose its stored turn. Refuse one that may belong to a lost task."""
+        scope = _scope()
+        if self.given:
+            await self.given.find_turn(label, place)
+        if lost_tasks := scope.run.replay.divergence.lost_tasks:
+            step = _STEP.call((self.id, place, None), {})
+            lost_tasks.check(Call(scope.caller(), label, "", self._first_name(label, place), step=step))
 
     async def collect_outcomes(self) -> None:
         """After a cancel, pass to `on_outcome` what the store has for the calls that were cut off."""
@@ -534,14 +548,18 @@ class _Series:
     def __init__(self, scope: Scope, name: str) -> None:
         self._name = name
         self._tasks: dict[str, ref[object]] = {}
-        self._stored: list[dict[str, str]] = []
+        self._moves = Moves(scope, name, "")
+        self._stored: dict[int, dict[str, str]] = {}
+        self._unmatched: dict[str, set[int]] = defaultdict(set)
         self._shared: set[tuple[int, str]] = set()
         self._changed: dict[str, list[int]] = {}
         """By a digest, the counts of the stored loops that have got it, until a note lists them."""
-        while note := scope.run.replay.notes.get(BEGUN, digest_of([scope.id, name, len(self._stored) + 1])):
-            self._stored.append(note.value["given"])
-            self._shared.update((count, digest) for count, digest in note.value.get("shared", ()))
-        self._unmatched = Counter(digest for each in self._stored for digest in each.values())
+        for counts in (count_from(1), count_from(-1, -1)):
+            while note := scope.run.replay.notes.get(BEGUN, digest_of([scope.id, name, count := next(counts)])):
+                self._stored[count] = note.value["given"]
+                self._shared.update((each, digest) for each, digest in note.value.get("shared", ()))
+                for digest in self._stored[count].values():
+                    self._unmatched[digest].add(count)
 
     def is_in_other_task(self, task: object, contestants: tuple[Contestant, ...]) -> bool:
         """Return whether a loop isn't in the task of the first one. One contestant of a race counts as its caller."""
@@ -549,18 +567,21 @@ class _Series:
         return any(self._tasks.setdefault(race, ref(own))() is not own for race, own in tasks.items())
 
     def skip(self, first: int, end: int) -> None:
-        """Stop expecting the loops from one count up to another."""
-        self._unmatched.subtract(digest for each in self._stored[first - 1 : end - 1] for digest in each.values())
+        """Stop expecting the loops from one position up to another."""
+        for count in map(self._moves.count_at, range(first, end)):
+            for digest in self._stored.get(count, {}).values():
+                self._unmatched[digest].discard(count)
 
     def has_moved(self, scope: Scope, count: int, topic: str, digest: str) -> bool:
         """Take one thing that a loop was given, and return whether an earlier execution gave it only to other loops."""
-        if count <= len(self._stored) and self._stored[count - 1].get(topic) == digest:
-            self._unmatched[digest] -= 1
+        is_repeat = count < 0 and count not in self._stored  # It has passed this check before its hold.
+        if self._stored.get(count, {}).get(topic) == digest:
+            self._unmatched[digest].discard(count)
         elif (count, digest) in self._shared:
             return False
-        elif self._unmatched[digest] > 0:
+        elif not is_repeat and self._unmatched[digest].difference(each.turn for each in self._moves.displaced):
             return True
-        elif count > len(self._stored):
+        elif count not in self._stored:
             notes, key = scope.run.replay.notes, digest_of([scope.id, self._name, count])
             noted = note.value if (note := notes.get(BEGUN, key)) else {}
             value: dict[str, Any] = {"given": {**noted.get("given", {}), topic: digest}}
@@ -609,7 +630,7 @@ def open_loop(
             metadata={"field": "key", "loop": name},
         )
 
-    def check_order(topic: str, details: object = None) -> None:
+    def check_order(count: int, topic: str, details: object) -> None:
         if series and count and series.has_moved(scope, count, topic, digest_of([topic, repr(prompt), repr(details)])):
             changed = scope.run.replay.divergence.first_new
             since = f" (the replay's first new call was {changed})" if is_of_program(scope, changed) else ""
@@ -624,27 +645,21 @@ def open_loop(
     if key:
         check_race(scope, digest, name, contestants)
     first = scope.counts.lowest_free(digest)
-    count, series = take_count(scope, digest, kind, key, contestants), None
+    position, series = take_count(scope, digest, kind, key, contestants), None
     if task and not key:
         known = _series.setdefault(scope, {})
         series = known[kind] = known.get(kind) or _Series(scope, kind)
-        series.skip(first, count or scope.counts.lowest_free(digest))
-        if count and series.is_in_other_task(task, contestants) and not is_in_hook:
+        series.skip(first, position or scope.counts.lowest_free(digest))
+        if position and series.is_in_other_task(task, contestants) and not is_in_hook:
             raise refusal("in several tasks")
-    check_order("prompt")
+    input_digest = digest_of([repr(prompt), repr(outline(context))])
+    tasks = [task or asyncio.current_task(), *(each.caller for each in contestants), scope.run.main_task]
+    given = LoopInput(scope, name, (kind, key, position), tasks, input_digest, check_order)
     own_end = LoopEnd(scope)
     end = next((each.end for each in around if each.scope is scope), own_end)  # A guardrail's loop ends with its agent.
-    input_digest = digest_of([repr(prompt), repr(outline(context))])
     is_subagent = any(each.scope in scope.chain for each in around)
-    loop_id: list[JSON] = [kind, key, count]
-    tasks = [task or asyncio.current_task(), *(each.caller for each in contestants), scope.run.main_task]
-    given, port_check = LoopInput(scope, name, tasks, input_digest), PortCheck(scope, name, loop_id, contestants)
-
-    def check_details(details: object) -> None:
-        given.add(details)
-        check_order("details", details)
-
-    loop = Loop(name, loop_id, scope, check_details, end, options, input_digest, is_subagent, port_check, given)
+    port_check = PortCheck(scope, name, given.id, contestants)
+    loop = Loop(name, given.id, scope, given.add, end, options, input_digest, is_subagent, port_check, given)
     note_durable_loop()
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))
@@ -652,7 +667,7 @@ def open_loop(
     try:
         with (
             execution.suspension.in_loop(loop) if (execution := execution_of(scope)) else nullcontext(),
-            nullcontext() if is_in_hook or contestants else ending_in_order(scope, loop_id),
+            nullcontext() if is_in_hook or contestants else ending_in_order(scope, given.id),
         ):
             yield loop
     except (Exception, asyncio.CancelledError) as error:

@@ -23,8 +23,8 @@ from tallystick.workflows.execution import execution_of
 
 _GRAPH: Final = "graph.begin"
 
-_opened: Final[WeakKeyDictionary[Scope, set[tuple[str, str]]]] = WeakKeyDictionary()
-"""The loops that each scope has opened, with the digests by which the origins of their effects name them."""
+_opened: Final[WeakKeyDictionary[Scope, list[list[JSON]]]] = WeakKeyDictionary()
+"""The ids of the loops that each scope has opened."""
 
 
 class PortCheck:
@@ -33,9 +33,9 @@ class PortCheck:
     def __init__(self, scope: Scope, name: str, loop_id: list[JSON], contestants: tuple[Contestant, ...]) -> None:
         self._contestants = contestants
         self._scope, self._replay, self._name = scope, scope.run.replay, name
-        self._key = digest_of(["ported", scope.id, loop_id])
+        self._loop_id = loop_id
         self._lock, self._is_done = asyncio.Lock(), False
-        _opened.setdefault(scope, set()).add((digest_of(loop_id[0]), digest_of(loop_id[1:])))
+        _opened.setdefault(scope, []).append(loop_id)
 
     async def before_effect(self, label: str, *, is_stored: bool) -> None:
         """Hold the run or warn, if the loop's first effect is new and passes over those of another framework."""
@@ -61,6 +61,7 @@ class PortCheck:
         if not (passed := sorted(filter(self._is_passed, unasked), key=lambda each: each.seq)):
             return []
         skipped = loops_of_other_races(self._scope, self._contestants)
+        skipped.update((digest_of(each[0]), digest_of(each[1:])) for each in _opened[self._scope])
         return [each for each in passed if _loop_of(each) not in skipped]
 
     def _is_passed(self, stored: StoredCall) -> bool:
@@ -68,10 +69,11 @@ class PortCheck:
         if not (stored.step and origin.effect) or "".join(origin.outer_ids[-1:]) != self._scope.id:
             return False
         is_replaced = notes.get(DIVERGED, stored.id) or notes.get(KEPT, stored.id)
-        return not (_loop_of(stored) in _opened[self._scope] or is_replaced or origin.in_handler or origin.is_skippable)
+        return not (is_replaced or origin.in_handler or origin.is_skippable)
 
     async def _diverge(self, label: str, passed: list[StoredCall]) -> None:
-        notes, decide, key = self._replay.notes, self._replay.divergence.decide, self._key
+        notes, decide = self._replay.notes, self._replay.divergence.decide
+        key = digest_of(["ported", self._scope.id, self._loop_id])
         problem = (
             f"it runs agent {self._name!r} and has passed over a turn of another framework, with its stored call of "
             f"{passed[0].label}, so the effects of that turn may happen twice. If the code still runs that turn too, "

@@ -30,27 +30,28 @@ class ReplyText:
     """
 
     def __init__(self, loop: Loop, scope: Scope, step: int) -> None:
-        self._loop, self._scope, self._revisions = loop, scope, 0
-        self._name = first_call_name("reply", step, scope.inside, loop.id)
-        """Identifies the reply in the output if a hook makes it without calling the model."""
+        self._loop, self._scope, self._step, self._revisions = loop, scope, step, 0
         self._calls: dict[str, str] = {}
-        self._label = self._digest = ""
+        self._label = ""
+        self._place: JSON = None
 
     def begin(self, label: str, place: JSON) -> None:
         """Record that a model call begins. A hook may make several calls for one reply."""
-        self._label = label
-        self._digest = call_digest(label, self._scope.inside, {"loop": self._loop.id, "place": place})
+        self._label, self._place = label, place
 
     def add(self, text: str) -> None:
         """Record what that call has emitted."""
-        count = max(1, self._scope.counts.lowest_free(self._digest) - 1)
-        self._calls[call_name(self._scope.run.name, self._label, self._digest, count)] = text
+        digest = call_digest(self._label, self._scope.inside, {"loop": self._loop.id, "place": self._place})
+        count = max(1, self._scope.counts.lowest_free(digest) - 1)
+        self._calls[call_name(self._scope.run.name, self._label, digest, count)] = text
 
     async def revise(self, text: str) -> None:
         """Leave only this text of the reply in the output."""
-        scope, notes, names = self._scope, self._scope.run.replay.notes, [*self._calls] or [self._name]
+        scope, notes = self._scope, self._scope.run.replay.notes
         if not (execution := execution_of(scope)) or execution.suspension.over.done() or REFUSE_WRITE.get():
             return
+        # A hook can make a reply without calling the model.
+        names = [*self._calls] or [first_call_name("reply", self._step, scope.inside, self._loop.id)]
         note = notes.get(BEGUN, key := digest_of(["revision", names[-1], self._revisions + 1]))
         shown = note.value["text"] if note else digest_of("".join(self._calls.values()))
         self._calls = {**dict.fromkeys(names, ""), names[-1]: text}
@@ -66,7 +67,7 @@ class ReplyText:
         scope, notes = self._scope, self._scope.run.replay.notes
         if not (execution := execution_of(scope)) or execution.suspension.over.done() or REFUSE_WRITE.get():
             return
-        if self._digest:
+        if self._label:
             self.add("")
         if names := [*self._calls]:
             for name in names:

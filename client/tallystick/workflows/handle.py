@@ -262,8 +262,6 @@ class RunHandle(Generic[ResultT]):
                     )
                 elif verb in answers:
                     advice = "name no call"
-                elif verb == "repeat":
-                    advice = "deploy the earlier code or use 'keep', since an agent's stored turn can't be repeated"
                 else:
                     advice = "deploy the earlier code or use 'repeat', since no stored call fits 'keep'"
                 raise Invalid(f"to resolve run {self._id!r}, {advice}", metadata={"field": "call"})

@@ -163,7 +163,7 @@ class Hold:
                 await self._waits.cuts.withdraw_before_cancel()
             divergence, now_unix_ms = self._run.replay.divergence, await self._waits.now_unix_ms()
             # A decision about a parallel call may have taken one of the stored ones.
-            passed = passed if call.has_other_input else await divergence.candidates.of(call) or passed
+            passed = await divergence.candidates.of(call) or passed
             names = [each.short_name for each in passed]
             note = self._earlier
             can_keep = [await self._can_keep(call, each) for each in passed]
@@ -213,21 +213,14 @@ class Hold:
         if self._needs_name(passed):
             answers = ["repeat", *(f"keep {each.short_name}" for each in keepable)]
         answers += [f"repeat {each.short_name}" for each in passed]
-        text += "" if call.has_other_input else await self._comparison(call, passed)
-        schema: JSON = {"type": "string", "enum": ["keep"] if call.has_other_input else answers, NEEDS_ID: needs_id}
+        text += await self._comparison(call, passed)
+        schema: JSON = {"type": "string", "enum": answers, NEEDS_ID: needs_id}
         await self._people.store(Question(question_id, agent, branch, self._run.name, text, schema, now_unix_ms))
 
     def _explained(
         self, call: Call, passed: Sequence[StoredCall], problem: str, keepable: Sequence[StoredCall], command: str
     ) -> str:
         """Return the reason for a hold, and what a person can do about it."""
-        if call.has_other_input:
-            retried = "cancel the run and start a new one. To let a retry take another way, give each turn a key"
-            otherwise = retried if self._stored.retries else "deploy the earlier code again, or cancel the run"
-            return (
-                f"in its replay {problem}. If both inputs mean the same, continue with `{command} keep`. Otherwise, "
-                f"{otherwise}"
-            )
         can_keep = bool(keepable)
         keep = f"keep --call {_suggested(call, keepable)}" if self._needs_name(passed) else "keep"
         if self._cancellation.is_wanted:

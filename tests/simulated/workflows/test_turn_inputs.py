@@ -1,4 +1,4 @@
-"""A deploy changes a step whose result is the input of a stored turn of a framework's agent."""
+"""A deploy or a retry changes a step whose result is the input of a stored turn of a framework's agent."""
 
 import asyncio
 
@@ -7,9 +7,10 @@ import pytest
 import tallystick
 from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
 from tallystick.workflows.hold import HOLD_S
-from tests.simulated.workflows.harness import has_status, simulated
+from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, simulated
 from tests.simulated.workflows.test_deploys import (
     _first_version,  # noqa: F401 - a fixture
+    bank,
     before_deploy,
     code,
     deployed,
@@ -41,8 +42,6 @@ async def test_a_strict_run_is_held_until_a_person_keeps_the_turn(cluster, clien
     async with client.worker(deployed, strict=True):
         held = await is_held(run)
         assert "gives agent 'bot' another input" in held.detail
-        with pytest.raises(tallystick.Invalid, match="can't be repeated"):
-            await run.resolve("repeat")
         await cluster.sleep(HOLD_S + 10)  # In this replay, the changed step is no longer new.
         assert (await is_held(run)).hold == held.hold
         assert "would be held" in (await client.check_runs(deployed, strict=True))[0].problem
@@ -217,4 +216,144 @@ async def test_a_retry_is_held_before_it_takes_the_turn_that_handled_its_error(c
         await has_status(run := await client.agent("a").start(apologizes), "failed")
         code.prompt = "new"
         await run.retry()
-        assert "give each turn a key" in (await is_held(run)).detail
+        assert "another input" in (await is_held(run)).detail
+        await run.resolve("repeat")
+        assert await run.result(timeout_s=60) == "about tickets"
+
+
+async def paying_turn(order, given_as="prompt", key=None):
+    async def reply():
+        return order
+
+    async def pay():
+        bank.append((chosen, tallystick.current_run().effect_key))
+        if code.hangs:
+            happened.append("hangs")
+            await asyncio.Future()
+        return chosen
+
+    given = {"prompt": "Refund it", "context": None, "details": None, given_as: order}
+    with open_loop("bot", key, prompt=given["prompt"], context=given["context"], task=asyncio.current_task()) as loop:
+        loop.check_order(given["details"])
+        chosen = await loop.call("model/bot", 1, reply, ONE_ATTEMPT)
+        paid = await loop.call("tool/pay", [1, 0], pay, ONE_ATTEMPT, is_tool=True)
+        loop.unsaved.withdraw()
+        return paid
+
+
+@tallystick.step(attempts=1)
+async def look_up(order):
+    if order in code.missing:
+        raise ConnectionError
+    return order
+
+
+@tallystick.workflow(strict=True)
+async def batch(agent, given_as="prompt", key=None, has_deadline=False):
+    paid, errors = [], []
+    for order in "ABCDE":
+        try:
+            work = paying_turn(await look_up(order), given_as, key)
+            paid.append((await agent.first(turn=work, late=agent.sleep(3600)))[1] if has_deadline else await work)
+        except ConnectionError as error:
+            errors.append(error)
+    if errors:
+        raise ExceptionGroup("some orders have failed", errors)
+    await agent.receive()
+    return "".join(paid)
+
+
+async def repeat_until_it_goes_on(run):
+    """Answer each hold with `repeat`, and return how many of them were about the input of a turn."""
+    details = []
+    while True:
+        await asyncio.sleep(60)
+        if not (info := await run.info()).is_held:
+            return sum("another input than before" in each for each in details)
+        details.append(info.detail)
+        assert len(details) < 20
+        await run.resolve("repeat", hold=info.hold)
+
+
+@pytest.mark.parametrize(
+    ("failures", "options", "holds"),
+    [
+        (["B"], {}, 1),
+        (["B"], {"given_as": "context"}, 1),
+        (["B"], {"given_as": "details"}, 1),
+        (["B"], {"key": "ann"}, 1),
+        (["B"], {"has_deadline": True}, 1),
+        (["ABD"], {}, 2),
+        (["BD", "B"], {}, 2),
+        (["BD", "D"], {"given_as": "details"}, 2),
+    ],
+)
+@simulated()
+async def test_the_retry_of_a_batch_pays_each_order_once(cluster, client, failures, options, holds):
+    code.missing = failures[0]
+    async with client.worker(batch):
+        run = await client.agent("a").start(batch, **options)
+        for missing in [*failures[1:], ""]:
+            await has_status(run, "failed")
+            code.missing = missing
+            await run.retry()
+            holds -= await repeat_until_it_goes_on(run)
+        assert (await client.check_runs(batch))[0].is_unchanged
+        await client.agent("a").send("go on")
+        assert await run.result(timeout_s=60) == "ABCDE"
+    assert sorted(order for order, _ in bank) == [*"ABCDE"]
+    assert (len({key for _, key in bank}), holds, (await run.info()).warnings) == (5, 0, ())
+
+
+@simulated()
+async def test_a_new_turn_keeps_its_key_after_a_kill(cluster, client):
+    code.missing = "B"
+    async with killed_afterwards(cluster, batch):
+        await has_status(run := await client.agent("a").start(batch), "failed")
+        code.missing, code.hangs = "", True
+        await run.retry()
+        await repeat_until_it_goes_on(run)
+        await has_happened("hangs")
+    code.hangs = False
+    await client.agent("a").send("go on")
+    async with client.worker(batch):
+        assert await run.result(timeout_s=200) == "ABCDE"
+    assert [order for order, _ in bank] == [*"ACDEBB"]
+    assert bank[-1] == bank[-2]
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+@simulated()
+async def test_a_new_turn_replaces_the_stored_one_only_if_that_is_named(cluster, client, is_named):
+    async def body(agent):
+        paid = [await paying_turn(await think(code.prompt)), await turn("next")]
+        await agent.receive()
+        return [*paid, await paying_turn("old")]
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        [question] = [each async for each in client.questions(holds=True)]
+        name = question.response_schema["enum"][-1].removeprefix("repeat ")
+        await run.resolve("repeat", call=name if is_named else None)
+        assert await repeat_until_it_goes_on(run) == 0
+        assert (await client.check_runs(deployed))[0].is_unchanged
+        await client.agent("a").send("go on")
+        assert await run.result(timeout_s=60) == ["new", "about next", "old"]
+    assert [order for order, _ in bank] == ["old", "new", "old"][: 2 + is_named]
+    assert not (await run.info()).warnings
+
+
+@simulated()
+async def test_a_later_call_with_only_the_prompt_of_the_stored_turn_is_held(cluster, client):
+    async def body(_agent):
+        first = [] if code.prompt == "old" else [await turn(await think("first"))]
+        return [*first, await turn("second", details=first)]
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        await run.resolve("repeat")
+        await cluster.sleep(30)
+        await run.resolve("keep", hold=(await is_held(run)).hold)
+        assert await run.result(timeout_s=60) == ["about first", "about second"]

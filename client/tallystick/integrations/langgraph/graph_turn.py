@@ -203,8 +203,7 @@ async def run_graph(
         # A config that a node passes on also has LangGraph's own entries, which differ each time.
         own = {name: value for name, value in settings.items() if not name.startswith(("__", "checkpoint_"))}
         loop.check_order([thread_id, sorted(graph.nodes), outline(context), outline(own)])
-        if is_single_use := loop.is_subagent and chosen is None:
-            thread_id = f"{agent.name}/{digest_of([scope.run.effect_seed, scope.run.name, scope.inside, loop.id])}"
+        is_single_use = loop.is_subagent and chosen is None
         turn = _Turn(scope, loop, graph, saver, options, config, context, is_single_use=is_single_use)
         return await turn.run(thread_id, input)
 
@@ -277,13 +276,17 @@ class _Turn:
     def _unsaved(self) -> UnsavedTurn:
         return UnsavedTurn(self._scope.run.replay.notes, self._name)
 
-    async def run(self, thread_id: str, given: object) -> Any:
-        async def begin() -> list[object]:
-            newest = await self._saver.aget_tuple({"configurable": {"thread_id": thread_id}})
-            owner = await self._owner_of(thread_id, newest.metadata if newest else {})
-            start = newest.checkpoint["id"] if newest else ""
-            return [thread_id, start, owner, self._graph.get_name(), self._shape, self._home]
+    async def _begin(self, thread_id: str) -> list[object]:
+        run, home = self._scope.run, [self._scope.inside, self._loop.id]
+        if self._is_single_use:
+            thread_id = f"{cast('Agent', run.given_agent).name}/{digest_of([run.effect_seed, run.name, *home])}"
+        newest = await self._saver.aget_tuple({"configurable": {"thread_id": thread_id}})
+        owner = await self._owner_of(thread_id, newest.metadata if newest else {})
+        start = newest.checkpoint["id"] if newest else ""
+        return [thread_id, start, owner, self._graph.get_name(), self._shape, home]
 
+    async def run(self, thread_id: str, given: object) -> Any:
+        begin = partial(self._begin, thread_id)
         begun = await self._loop.call("graph.begin", 0, begin, ONE_ATTEMPT, may_suspend=True, is_effect=True)
         self._thread_id, self._start, self._owner, name, shape, self._home = begun
         self._name = digest_of([self._scope.run.name, *self._home])

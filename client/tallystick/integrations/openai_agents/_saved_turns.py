@@ -106,6 +106,8 @@ class SavedTurns:
         """Return the step that has saved a matching turn, and its receipt. Return None if there is no such step."""
         if not self._scope.run.workflow:  # Even unchanged code may skip a turn in a plain run, so that only warns.
             return None
+        if self._loop.given and self._loop.given.count < 0:  # A person has said that it is a different turn.
+            return None
         steps = await self._unasked()
         return await self._equal_turn([each for each in steps if not may_have_handled_error(self._scope, each)])
 

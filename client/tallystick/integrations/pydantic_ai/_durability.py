@@ -278,8 +278,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
 
     async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> ModelResponse:
         if (loop := _loop_of(self.name, ctx)).scope:  # Hooks and tools may pass the messages to steps.
-            requests = takewhile(lambda each: each.kind == "request", reversed(ctx.messages))
-            restore_stamps(loop, ctx.run_step, requests, "timestamp")
+            _restore_requests(loop, ctx)
         return await super().wrap_model_request(ctx, request_context=request_context, handler=handler)
 
     async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:
@@ -403,11 +402,14 @@ class _Step:
         keep, blocks = partial(_keep_outcome, _RUNNING.get(), ctx, codec) if is_tool else None, _is_blocking(params)
         calls = _last_calls(ctx) if is_tool else []
         chosen = next((each.args_as_dict() for each in calls if each.tool_call_id == ctx.tool_call_id), None)
+        turn = loop.given.count if loop.given else 0
         stored = await loop.call(
             label, place, attempt, retry, is_tool=is_tool, arguments=chosen, is_blocking=blocks, on_outcome=keep
         )
         if isinstance(kind, durable.ModelRequestId):
             check_own_reply(self.name, stored, is_openai=False)
+            if loop.given and loop.given.count != turn:  # The requests have got the times of another turn.
+                _restore_requests(loop, ctx)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
         if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
             ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
@@ -483,6 +485,11 @@ def _begin_reply(loop: Loop, label: str, place: JSON) -> None:
         running.final_reply = None
         if running.text and running.loop is loop:
             running.text.begin(label, place)
+
+
+def _restore_requests(loop: Loop, ctx: RunContext[Any]) -> None:
+    requests = takewhile(lambda each: each.kind == "request", reversed(ctx.messages))
+    restore_stamps(loop, ctx.run_step, requests, "timestamp")
 
 
 def _keep_if_final(reply: ModelResponse) -> None:
