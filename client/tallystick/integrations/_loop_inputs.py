@@ -100,7 +100,7 @@ class LoopInput:
                 inputs = _inputs_in(await self._origin_of(own)) if own else Inputs()
             if found := _best_fit(Inputs(self.digest, self._prompt), inputs, self._offered):
                 mark = self._mark(found.turn)
-                marks = [each for each in self._replay.notes.of_kind(DIVERGED) if each.value["new"] == mark]
+                marks = [each for each in self._replay.notes.of_kind(DIVERGED) if each.value.get("passed") == mark]
                 self._moves.insert(self._position, found, marks)
             self._take_turn()
 
@@ -110,14 +110,18 @@ class LoopInput:
             if not self._is_checked and (turn := self._first_call(label, place)) and self._is_replayed(turn):
                 with self._calling():
                     if await self._has_other_input(turn):
-                        await self._diverge(turn)
+                        await self._diverge(turn, place)
             self._is_checked = True
 
-    async def repeat(self, turn: StoredCall, decision: Decision) -> None:
-        """Make the loop a new turn. As with a step, the stored one is replaced only if the person has named it."""
+    async def repeat(self, turn: StoredCall, place: JSON, decision: Decision) -> None:
+        """Make the loop a new turn, instead of the one whose first call is stored at this place.
+
+        As with a step, the stored effects hold later ones too, unless the person has named the stored call.
+        """
         notes, origin = self._replay.notes, await self._origin_of(turn)
+        value = {"new": self._name_at(turn.label, place, self._moves.new_count), "passed": self._mark(self.count)}
         for each in await self._calls_of_turn(origin):
-            notes.add(DIVERGED, each.id if decision.is_named else repeat_key(each), {"new": self._mark(self.count)})
+            notes.add(DIVERGED, each.id if decision.is_named else repeat_key(each), value)
         self._moves.displace(self._position, Inputs() if decision.is_named else _inputs_in(origin), decision.hold)
         self._take_turn()
         await notes.write()
@@ -143,7 +147,7 @@ class LoopInput:
             return False
         return follows_new_call or await self._has_passed_step(turn)
 
-    async def _diverge(self, turn: StoredCall) -> None:
+    async def _diverge(self, turn: StoredCall, place: JSON) -> None:
         notes, decide, key = self._replay.notes, self._replay.divergence.decide, _kept_key(turn)
         problem = (
             f"it gives agent {self._name!r} another input than before, after a call that is new or has changed. The "
@@ -156,7 +160,7 @@ class LoopInput:
         elif decision.keeps:
             notes.replace(BEGUN, key, {"input": self.digest}, [decision.hold])
         else:
-            await self.repeat(turn, decision)
+            await self.repeat(turn, place, decision)
         await notes.write()
 
     async def _has_passed_step(self, turn: StoredCall) -> bool:
@@ -188,16 +192,19 @@ class LoopInput:
         return [each for each in unasked if not own.isdisjoint([each.id, *each.origin.outer_ids])]
 
     def _first_call(self, label: str, place: JSON) -> StoredCall | None:
-        digest = call_digest(label, self._scope.inside, {"loop": self.id, "place": place})
-        stored = self._replay.stored.get(call_name(self._scope.run.name, label, digest, 1))
+        stored = self._replay.stored.get(self._name_at(label, place, self.count))
         return stored if stored and stored.seq else None
+
+    def _name_at(self, label: str, place: JSON, count: int) -> str:
+        digest = call_digest(label, self._scope.inside, {"loop": [*self.id[:2], count], "place": place})
+        return call_name(self._scope.run.name, label, digest, 1)
 
     async def _origin_of(self, stored: StoredCall) -> Origin:
         with self._scope.order.looking():
             return await self._replay.origins.at(stored.seq)
 
     def _mark(self, count: int) -> str:
-        """Return what the notes about the calls of a displaced turn have in place of the name of a new call."""
+        """Return the digest by which the notes about the calls of a displaced turn name it."""
         return digest_of([self._scope.id, *self.id[:2], count])
 
     @contextmanager

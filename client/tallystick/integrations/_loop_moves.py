@@ -47,6 +47,11 @@ class Moves:
         note = self._notes.get(BEGUN, self._key)
         return [(at, count, is_inserted) for at, count, is_inserted in note.value["moves"]] if note else []
 
+    @property
+    def new_count(self) -> int:
+        """The count that `displace` will give to its new turn."""
+        return min([0, *(count for _, count, _ in self._moves)]) - 1
+
     def count_at(self, position: int) -> int:
         """Return the count of the turn at a position."""
         for at, count, is_inserted in reversed(self._moves):
@@ -58,8 +63,7 @@ class Moves:
     def displace(self, position: int, inputs: Inputs, hold: Note) -> None:
         """Give a position a new turn, and withdraw the hold that has led to that decision."""
         old = Displaced(self.count_at(position), position, inputs)
-        count = min([0, *(each for _, each, _ in self._moves)]) - 1
-        self._store((position, count, False), [*self.displaced, old], [hold])
+        self._store((position, self.new_count, False), [*self.displaced, old], [hold])
 
     def insert(self, position: int, turn: Displaced, withdrawn: Iterable[Note]) -> None:
         """Give a position a displaced turn."""

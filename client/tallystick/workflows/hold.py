@@ -235,8 +235,8 @@ class Hold:
         if not can_keep and not call.label.startswith(CHILD):
             return (
                 f"in its replay {problem}. The stored call can't be kept, since its turn had another key and another "
-                "input, or used another framework. Deploy the earlier code again, or make the new call with "
-                f"`{command} repeat`"
+                "input, or belongs to another graph or framework. Deploy the earlier code again, or make the new call "
+                f"with `{command} repeat`"
             )
         if not can_keep:
             return (

@@ -25,7 +25,8 @@ from tests.integrations.langgraph.test_run_graph import (
 )
 from tests.integrations.loop_checks import ENDINGS, check_blocking_tool, execute
 from tests.simulated.workflows.harness import has_status
-from tests.simulated.workflows.test_deploys import is_held, think
+from tests.simulated.workflows.test_deploys import code, is_held, think
+from tests.simulated.workflows.test_turn_inputs import look_up, repeat_until_it_goes_on
 from tests.wait import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -128,6 +129,70 @@ def test_a_renamed_graph_holds_a_strict_run(decision, payments, monkeypatch):
             assert decision == "repeat" or not (await run.info()).warnings
 
     deploy_as("old")
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("text", "is_paused"), [("check", False), ("help", False), ("check", True)])
+def test_a_graph_that_is_inserted_before_stored_ones_gets_a_turn_of_its_own(text, is_paused):
+    @tallystick.workflow(name="inserted-graph", strict=True)
+    async def inserting(agent, text, is_paused):
+        async def review():
+            return interrupt("Go on?") if is_paused else "yes"
+
+        def turn(name, text, *nodes):
+            return run_graph(agent, sequence(*nodes, name=name), {"log": [text]}, {"configurable": {"thread_id": name}})
+
+        states = [await turn("screen", text, lambda: charge(1), lambda: think("ok"))] if world.begun["deploy"] else []
+        states += [await turn(name, "help", lambda: charge(9), review) for name in ("support", "survey")[is_paused:]]
+        await agent.receive()
+        await agent.receive()
+        return [each["log"] for each in states]
+
+    async def scenario(_cluster, client):
+        async with client.worker(inserting):
+            await has_status(run := await client.agent("ann").start(inserting, text, is_paused), "waiting")
+            count("deploy")
+            await (answer_next(client, run, "yes") if is_paused else client.agent("ann").send(1))
+            assert "the graph 'screen'" in (await is_held(run)).detail
+            if text != "help":  # With an equal input, it could be a renamed graph.
+                with pytest.raises(tallystick.Invalid, match="no stored call fits"):
+                    await run.resolve("keep")
+            await repeat_until_it_goes_on(run)
+            assert (await client.check_runs(inserting))[0].is_unchanged
+            for _ in range(2):
+                await client.agent("ann").send(1)
+            stored = [["help", 1, "yes"], ["help", 2, "yes"]][: 2 - is_paused]
+            assert await run.result(timeout_s=60) == [[text, len(stored) + 1, "ok"], *stored]
+        assert (len(world.bank), (await run.info()).warnings) == (len(stored) + 1, ())
+
+    simulate(scenario)
+
+
+def test_a_retry_makes_a_new_turn_between_two_stored_ones():
+    @tallystick.workflow(name="graph-batch", strict=True)
+    async def batch(agent):
+        logs, errors = [], []
+        for order in "ABC":
+            try:
+                logs.append(await run_graph(agent, sequence(lambda: charge(9)), {"log": [await look_up(order)]}))
+            except ConnectionError as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+        await agent.receive()
+        return [each["log"][-2:] for each in logs]
+
+    async def scenario(_cluster, client):
+        code.missing = "B"
+        async with client.worker(batch):
+            await has_status(run := await client.agent("ann").start(batch), "failed")
+            code.missing = ""
+            await run.retry()
+            assert await repeat_until_it_goes_on(run) == 1
+            await client.agent("ann").send(1)
+            assert await run.result(timeout_s=60) == [["A", 1], ["B", 3], ["C", 2]]
+        assert (len(world.bank), (await run.info()).warnings) == (3, ())
+
     simulate(scenario)
 
 

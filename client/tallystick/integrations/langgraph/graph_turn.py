@@ -35,6 +35,7 @@ from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
 from tallystick.integrations._loop_ends import is_cut_for_good
+from tallystick.integrations._loop_inputs import NEW_TURN, LoopInput
 from tallystick.integrations._loops import (
     NO_RESULT,
     NOT_MADE,
@@ -202,7 +203,7 @@ async def run_graph(
     ) as loop:
         # A config that a node passes on also has LangGraph's own entries, which differ each time.
         own = {name: value for name, value in settings.items() if not name.startswith(("__", "checkpoint_"))}
-        loop.check_order([thread_id, sorted(graph.nodes), outline(context), outline(own)])
+        loop.check_order([thread_id, graph.get_name(), sorted(graph.nodes), outline(context), outline(own)])
         is_single_use = loop.is_subagent and chosen is None
         turn = _Turn(scope, loop, graph, saver, options, config, context, is_single_use=is_single_use)
         return await turn.run(thread_id, input)
@@ -244,8 +245,6 @@ class _Turn:
         self._execution = cast("Execution", scope.run.execution)
         self._home: list[Any] = [scope.inside, loop.id]
         """The step and the loop in which the turn began. After `keep`, they are those of the earlier code."""
-        self._opened = loop
-        """Only this loop may emit text, also if a renamed graph continues in a copy of it."""
         self._name = ""
         self._checked_answers: dict[str, int] = {}
         self._saver = parts_of(saver).for_workflow(
@@ -286,14 +285,15 @@ class _Turn:
         return [thread_id, start, owner, self._graph.get_name(), self._shape, home]
 
     async def run(self, thread_id: str, given: object) -> Any:
+        await self._loop.find_turn("graph.begin", 0)
+        if stored := await self._stored_begin():  # Once this graph has asked for that step, no later one could.
+            await self._continues(stored)
         begin = partial(self._begin, thread_id)
         begun = await self._loop.call("graph.begin", 0, begin, ONE_ATTEMPT, may_suspend=True, is_effect=True)
-        self._thread_id, self._start, self._owner, name, shape, self._home = begun
-        self._name = digest_of([self._scope.run.name, *self._home])
-        if name != self._graph.get_name() and not await self._continues_turn_of(name):
-            self._loop = replace(self._loop, id=[*cast("list[JSON]", self._loop.id), self._graph.get_name()])
-            self._home = [self._scope.inside, self._loop.id]
+        if not await self._continues(begun):  # `keep` has just given it the turn of another key.
             return await self.run(thread_id, given)
+        self._thread_id, self._start, self._owner, _, shape, self._home = begun
+        self._name = digest_of([self._scope.run.name, *self._home])
         note = self._scope.run.replay.notes.get(BEGUN, self._shape_key)
         self._stored_shape = note.value["shape"] if note else shape
         if REFUSE_WRITE.get():  # `check_runs` enters no step, so it wouldn't get to this check.
@@ -340,20 +340,37 @@ class _Turn:
         self._unsaved.withdraw()
         return await self._output(end["checkpoint"])
 
-    async def _continues_turn_of(self, old_name: str) -> bool:
-        """Return whether a person lets a renamed graph continue the turn, rather than begin it again.
+    async def _stored_begin(self) -> Any:
+        """Return the result of the turn's first step, or None if that isn't stored."""
+        scope = self._scope
+        if not scope.run.replay.has_result(name := first_call_name("graph.begin", 0, scope.inside, self._loop.id)):
+            return None
+        with self._execution.suspension.calling(scope), scope.order.looking(), outside_runs():
+            found = await scope.run.replay.log.find(name)
+        return found and found.result
 
-        A strict run is held until someone chooses, and any other run fails.
+    async def _continues(self, begun: list[Any]) -> bool:
+        """Return whether the graph continues the turn with this first step. Otherwise, the loop is now a new turn.
+
+        If a graph of another name has begun it, a strict run is held until someone chooses, and any other run fails.
         """
-        scope, replay = self._scope, self._scope.run.replay
-        if note := replay.notes.get(BEGUN, key := digest_of(["renamed", self._name, self._graph.get_name()])):
-            return bool(note.value["keeps"])
-        stored = replay.stored.get(first_call_name("graph.begin", 0, *self._home))
+        scope, replay, (*_, old_name, _, home) = self._scope, self._scope.run.replay, begun
+        key = digest_of(["renamed", home, self._graph.get_name()])
+        if old_name == self._graph.get_name() or replay.notes.get(BEGUN, key):
+            return True
+        stored = replay.stored.get(first_call_name("graph.begin", 0, *home))
         if stored and replay.divergence.is_strict and (decide := replay.divergence.decide):
             label, cancellation = f"the graph {self._graph.get_name()!r}", self._execution.cancellation
-            problem = f"it runs {label} in a turn that the graph {old_name!r} has begun"
-            call = Call(scope.caller(), label, "", name=key, key=key)
+            problem = (
+                f"it runs {label} in a turn that the graph {old_name!r} has begun. Unless that graph was only renamed, "
+                f"{NEW_TURN}. If the stored turn is unfinished and has the same thread, it can't continue after that, "
+                "so give an inserted graph a key instead"
+            )
+            # With another input too, it may be an inserted graph, so `keep` isn't offered.
+            call = Call(scope.caller(), label, "", name=key, key=key, identity=f"{key}/{self._loop.input_digest}")
             with self._execution.suspension.calling(scope), outside_runs():
+                with scope.order.looking():
+                    stored = replace(stored, origin=await replay.origins.at(stored.seq))
                 if cancellation.early and not cancellation.early.may_hold:  # After `repeat`, the cancel comes here.
                     cancellation.call_begins(call)
                     try:
@@ -361,8 +378,11 @@ class _Turn:
                     finally:
                         cancellation.call_ends(call, None)
                 elif decision := await decide(call, [stored], problem):
-                    replay.notes.replace(BEGUN, key, {"keeps": decision.keeps}, [decision.hold])
-                    await replay.notes.write()
+                    if decision.keeps:
+                        replay.notes.replace(BEGUN, key, {}, [decision.hold])
+                        await replay.notes.write()
+                    else:
+                        await cast("LoopInput", self._loop.given).repeat(stored, 0, decision)
                     return decision.keeps
         raise Invalid(f"this turn began with a graph named {old_name!r}. Bring that name back and retry the run")
 
@@ -510,7 +530,7 @@ class _Turn:
         if "messages" in self._graph.output_channels and not self._loop.is_subagent:
             text, nodes = GraphText(self._scope, self._name), self._graph.nodes
             await text.revise(
-                self._opened,
+                self._loop,
                 state,
                 start,
                 given,
