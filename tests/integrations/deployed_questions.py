@@ -83,6 +83,21 @@ class DeployedQuestions:
 
         simulate(scenario)
 
+    def test_a_step_that_is_added_in_a_child_task_holds_the_turn_that_gets_its_result(self):
+        async def turns(text):
+            await self.say("hello")
+            await self.say(text or await asyncio.create_task(think("bye")))
+
+        async def scenario(_cluster, client):
+            deploy(partial(turns, "thanks"))
+            async with client.worker(replayed):
+                await has_status(run := await client.agent("ann").start(replayed), "waiting")
+                deploy(partial(turns, ""))
+                await client.agent("ann").send("go on")
+                assert "another input" in (await is_held(run)).detail
+
+        simulate(scenario)
+
     def test_a_retry_makes_a_new_turn_between_two_stored_ones(self):
         async def body(agent):
             replies, errors = [], []

@@ -3,6 +3,9 @@
 A turn is found by its place, so its prompts may change. But if the input changes after a new or changed call, that call
 may have chosen another order or customer, and the turn's stored calls would still be about the earlier one.
 
+A call in a child task or a thread counts too, if none of its starter's other tasks was running when the stored turn
+began. Unchanged code has then finished all such calls before the turn.
+
 After `repeat`, the loop is a new turn, and the stored one goes to the first later call that has its input.
 """
 
@@ -23,6 +26,7 @@ from tallystick.runs.divergence import Decision
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.equal_questions import call_key
 from tallystick.runs.identity import call_digest, call_name, call_parts
+from tallystick.runs.newest_outcomes import tasks_around
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
@@ -61,6 +65,7 @@ class LoopInput:
         self.id: Final[list[JSON]] = [kind, key, self._moves.count_at(self._position)]
         self.digest = self._prompt = digest
         self._offered = [each for each in self._moves.displaced if each.position < self._position]
+        self._around = tasks_around(scope)
         self._topics: dict[str, object] = {}
         self._lock, self._is_checked = asyncio.Lock(), False
         self._add_topic("prompt", None)
@@ -69,6 +74,11 @@ class LoopInput:
     def count(self) -> int:
         """The count of its turn, which is negative if `repeat` has begun that."""
         return cast("int", self.id[2])
+
+    @property
+    def to_store(self) -> str:
+        """The digest of its input, and for each task around it whether that was alone."""
+        return f"{self.digest}/{''.join(str(int(each.is_alone)) for each in self._around)}"
 
     def add(self, details: object) -> None:
         """Take what else the loop was given, such as instructions. Call this before its first call."""
@@ -140,12 +150,15 @@ class LoopInput:
         follows_new_call = replay.newest_outcomes.of_tasks(scope, self._tasks) > since_seq
         if not kept and may_have_handled_error(scope, turn):  # The call that had failed may be in any task.
             follows_new_call = True
-        if not (follows_new_call or (not kept and replay.stored.may_have_unasked_before(scope, turn.seq))):
+        are_newer = [each.newest_seq > since_seq for each in self._around]
+        may_have_passed = not kept and replay.stored.may_have_unasked_before(scope, turn.seq)
+        if not (follows_new_call or any(are_newer) or may_have_passed):
             return False
-        stored = _inputs_in(await self._origin_of(turn)).whole
+        stored, _, were_alone = (await self._origin_of(turn)).turn_input.partition("/")
         if stored in ("", self.digest) or (kept and kept.value["input"] == self.digest):
             return False
-        return follows_new_call or await self._has_passed_step(turn)
+        follows_new_call |= (True, "1") in zip(are_newer, were_alone, strict=False)
+        return follows_new_call or (may_have_passed and await self._has_passed_step(turn))
 
     async def _diverge(self, turn: StoredCall, place: JSON) -> None:
         notes, decide, key = self._replay.notes, self._replay.divergence.decide, _kept_key(turn)
@@ -164,7 +177,7 @@ class LoopInput:
         await notes.write()
 
     async def _has_passed_step(self, turn: StoredCall) -> bool:
-        """Return whether the code has passed over an earlier step. This also shows changes in tasks and threads."""
+        """Return whether the code has passed over an earlier step, in whatever task that was made."""
         scope = self._scope
 
         async def find() -> list[StoredCall]:
@@ -219,7 +232,7 @@ def _kept_key(turn: StoredCall) -> str:
 
 
 def _inputs_in(origin: Origin) -> Inputs:
-    return Inputs(origin.turn_input, origin.identity.partition("/")[2])
+    return Inputs(origin.turn_input.partition("/")[0], origin.identity.partition("/")[2])
 
 
 def _best_fit(given: Inputs, own: Inputs, offered: list[Displaced]) -> Displaced | None:

@@ -325,7 +325,7 @@ class Loop:
             tool_input=model_output_digest(arguments),
             only_asks=only_asks,
             on_admitted=note_unsaved,
-            turn_input=given.digest if given else "",
+            turn_input=given.to_store if given else "",
             may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
         )
         async with end.calling(label, call_digest(label, outer.inside, {"loop": self.id, "place": place})) as name:

@@ -4,10 +4,71 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from weakref import WeakKeyDictionary
+from contextvars import ContextVar
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary, ref
 
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
+
+_LEVELS: Final = 16
+"""`tasks_around` looks at this many tasks."""
+
+
+class Subtree(NamedTuple):
+    """A task with the tasks and threads that it has started, at one moment.
+
+    Attributes:
+        newest_seq: that of the newest outcome that any of them has got in one scope.
+        is_alone: only the task itself is running.
+    """
+
+    newest_seq: float = 0
+    is_alone: bool = True
+
+
+class TaskNode:
+    """One task of a workflow, in the tree of who has started whom. The calls of a thread belong to its starter."""
+
+    def __init__(self, scope: Scope) -> None:
+        self.parent: Final = _NODE.get()
+        self.scope: Final = ref(scope)
+        self.newest_seqs: WeakKeyDictionary[Scope, float] | None = None
+        self.parent_at_start: Final = self.parent.subtree(scope) if self.parent else Subtree()
+        self.running = 0
+        """Counts the task itself, and each child that is running or has a running descendant."""
+
+    def begin(self) -> None:
+        """Record that the task begins to run. It must call this itself."""
+        _NODE.set(self)
+        self._count(1)
+
+    def end(self) -> None:
+        """Record that the task has ended."""
+        self._count(-1)
+
+    def subtree(self, scope: Scope) -> Subtree:
+        """Describe the task and its descendants as they are now."""
+        newest_seq = self.newest_seqs.get(scope, 0) if self.newest_seqs else 0
+        return Subtree(newest_seq, self.running <= 1 and not scope.run.threads)
+
+    def _count(self, change: int) -> None:
+        node: TaskNode | None = self
+        while node:
+            was_running, node.running = node.running > 0, node.running + change
+            node = None if was_running == (node.running > 0) else node.parent
+
+
+_NODE: Final[ContextVar[TaskNode | None]] = ContextVar("tallystick_task_node", default=None)
+
+
+def tasks_around(scope: Scope) -> list[Subtree]:
+    """Describe the current task, and each task above it as it was when it started the next. The outermost is first."""
+    found = [node.subtree(scope)] if (node := _NODE.get()) else []
+    while node and node.scope() is scope and len(found) < _LEVELS:
+        found.append(node.parent_at_start)
+        node = node.parent
+    return found[::-1]
 
 
 class NewestOutcomes:
@@ -22,6 +83,11 @@ class NewestOutcomes:
         seqs = self._by_task.setdefault(task or asyncio.current_task(), {})
         seqs[scope.id] = max(seqs.get(scope.id, 0), seq)
         self._by_label[label] = max(self._by_label.get(label, 0), seq)
+        node = _NODE.get()
+        while node and node.subtree(scope).newest_seq < seq:
+            node.newest_seqs = node.newest_seqs or WeakKeyDictionary()
+            node.newest_seqs[scope] = seq
+            node = node.parent if node.scope() is scope else None
 
     def of_tasks(self, scope: Scope, tasks: Iterable[object]) -> float:
         """Return the seq of the newest outcome that one of these tasks has got in a scope, or 0."""

@@ -61,7 +61,7 @@ class StepFunction:
         is_effect: it is another call of such a loop that counts as an effect.
         loop_input: for a call of such a loop, the digest of that loop's prompt and context.
         tool_input: as in `Call`.
-        turn_input: for a loop's first call, the digest of its input with its instructions, history and settings.
+        turn_input: for a loop's first call, `LoopInput.to_store`, with the digest of its whole input.
         only_asks: it asks a question for a framework, and runs no code of the program.
         may_clean_up: False for an adapter's own call, such as that of a model, which has no cleanup of the program.
         on_admitted: is called once neither a hold nor a cancel has stopped the call.

@@ -20,6 +20,7 @@ from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick.runs.contestants import contestants_around
 from tallystick.runs.current import CURRENT
 from tallystick.runs.limit_block import AROUND
+from tallystick.runs.newest_outcomes import TaskNode
 
 _hooked: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
 
@@ -34,7 +35,7 @@ def hook(loop: asyncio.AbstractEventLoop) -> None:
         scope = CURRENT.get() or (options.get("context") or {}).get(CURRENT.variable)
         if scope is None or not (scope.run.workflow and asyncio.iscoroutine(coro)):
             return plain_task(coro, **options)
-        task = plain_task(_WithoutExit(coro), **options)
+        task = plain_task(_WithoutExit(coro, TaskNode(scope)), **options)
         if scope.run.loop is loop:
             scope.run.tasks.add(task)
             if contestants_around(scope):
@@ -82,8 +83,9 @@ class _Job:
 class _WithoutExit(Coroutine[Any, Any, Any]):
     """Lets `sys.exit` fail a task, and not end the loop. An `async def` would miss a cancel before its first line."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], node: TaskNode) -> None:
         self.__wrapped__, self._pid = coroutine, os.getpid()
+        self._node, self._has_begun = node, False
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__wrapped__, name)
@@ -104,8 +106,12 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
         self.__wrapped__.close()
 
     def _resume(self, method: Callable[..., Any], *args: Any) -> Any:
+        if not self._has_begun:
+            self._has_begun = True
+            self._node.begin()
+        has_ended = True  # Unless it yields, since a result comes as `StopIteration`.
         try:
-            return method(*args)
+            awaited, has_ended = method(*args), False
         except SystemExit as error:
             if os.getpid() != self._pid or is_from_signal_handler(error):
                 raise
@@ -114,6 +120,10 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
             if os.getpid() != self._pid or is_from_signal_handler(error) or _has_default_interrupt():
                 raise
             raise RuntimeError("the code of the workflow raised KeyboardInterrupt") from error
+        finally:
+            if has_ended:
+                self._node.end()
+        return awaited
 
 
 def _has_default_interrupt() -> bool:

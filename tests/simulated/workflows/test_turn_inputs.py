@@ -83,9 +83,32 @@ async def in_race(agent):
     return await asyncio.gather(handle())
 
 
+async def added_in_child():
+    return "old" if code.prompt == "old" else (await asyncio.gather(think("new"), think("other")))[0]
+
+
+async def after_added_gather(_agent):
+    return await turn(await added_in_child())
+
+
+async def after_added_grandchild(_agent):
+    return await turn(await asyncio.create_task(added_in_child()))
+
+
+async def after_added_gather_in_parallel_races(agent):
+    async def handle():
+        text = await added_in_child()
+        return await agent.first("a", late=agent.sleep(3600), turn=turn(text))
+
+    return await asyncio.gather(agent.sleep(5, key="beside"), handle())
+
+
 @pytest.mark.parametrize(
     "body",
     [
+        after_added_gather,
+        after_added_grandchild,
+        after_added_gather_in_parallel_races,
         after_added_step,
         after_added_agent,
         after_renamed_agent,
@@ -115,11 +138,11 @@ async def test_a_changed_step_before_a_new_turn_gives_no_warning(cluster, client
     assert not (await run.info()).warnings
 
 
-@pytest.mark.parametrize("changes_again", [False, True])
+@pytest.mark.parametrize(("changes_again", "is_in_child"), [(False, False), (True, False), (False, True), (True, True)])
 @simulated()
-async def test_a_decision_lasts_until_the_next_change(cluster, client, changes_again):
+async def test_a_decision_lasts_until_the_next_change(cluster, client, changes_again, is_in_child):
     async def body(agent):
-        reply = await after_step(agent)
+        reply = await turn(await (asyncio.create_task(think(code.prompt)) if is_in_child else think(code.prompt)))
         await agent.receive()
         return reply
 
@@ -185,7 +208,41 @@ async def beside_slow_task(_agent):
     return (await asyncio.gather(slow(), quick()))[1]
 
 
-@pytest.mark.parametrize("body", [reworded, same_result, before_step, beside_slow_task])
+@tallystick.step
+async def take_long():
+    await asyncio.sleep(5)
+
+
+async def beside_own_task(_agent):
+    """In a replay, the child ends before the turn begins."""
+    child = asyncio.create_task(take_long())
+    await asyncio.sleep(1)
+    return (await asyncio.gather(turn(code.prompt), child))[0]
+
+
+async def beside_orphaned_task(_agent):
+    async def start():
+        return [asyncio.create_task(take_long())]
+
+    [grandchild] = await asyncio.create_task(start())
+    await asyncio.sleep(1)
+    reply = await turn(code.prompt)
+    await grandchild
+    return reply
+
+
+async def before_later_sibling(_agent):
+    async def slow_turn():
+        await asyncio.sleep(1)
+        return await turn(code.prompt)
+
+    return (await asyncio.gather(slow_turn(), take_long()))[0]
+
+
+@pytest.mark.parametrize(
+    "body",
+    [reworded, same_result, before_step, beside_slow_task, beside_own_task, beside_orphaned_task, before_later_sibling],
+)
 @simulated()
 async def test_other_changes_keep_the_turn(cluster, client, body):
     run = await before_deploy(client, body)
