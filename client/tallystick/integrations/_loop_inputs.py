@@ -137,7 +137,7 @@ class LoopInput:
         await notes.write()
 
     def _is_replayed(self, turn: StoredCall) -> bool:
-        """Return whether the loop would get the stored outcome of its own first call, and go on from there."""
+        """Return whether the loop would get the stored outcome of its own first call, and continue from there."""
         notes, execution = self._replay.notes, execution_of(self._scope)
         if notes.get(KEPT, turn.id) or (execution and execution.cancellation.is_wanted):
             return False
@@ -167,6 +167,8 @@ class LoopInput:
             "agent's stored replies, tool calls and approvals belong to the earlier input"
         )
         advice = f"Unless both inputs mean the same, {NEW_TURN}"
+        if _inputs_in(await self._origin_of(turn)).prompt == self._prompt:
+            advice = f"Only its history, instructions or settings differ, and not its prompt or context. {advice}"
         call = Call(self._scope.caller(), turn.label, "", name=turn.name, key=key)
         if not (decide and (decision := await decide(call, [turn], f"{problem}. {advice}"))):
             notes.warn(f"a run goes another way in its replay: {problem}, and the run uses them", key)

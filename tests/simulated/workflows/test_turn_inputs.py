@@ -412,5 +412,7 @@ async def test_a_later_call_with_only_the_prompt_of_the_stored_turn_is_held(clus
         await is_held(run)
         await run.resolve("repeat")
         await cluster.sleep(30)
-        await run.resolve("keep", hold=(await is_held(run)).hold)
+        held = await is_held(run)
+        assert "not its prompt or context" in held.detail
+        await run.resolve("keep", hold=held.hold)
         assert await run.result(timeout_s=60) == ["about first", "about second"]
