@@ -112,7 +112,6 @@ class Call:
         contestants, all_contestants: those of `Agent.first` that it is made in, without and with those of outer steps.
         began: its mark in the order of its scope.
         is_kept: a person has given it the name of another call.
-        has_other_input: it begins a stored turn of a framework's agent, and a changed call may have changed its input.
         has_paused: its last attempt is known to have failed, and the pause after that is over.
         has_returned: the function of its step has returned, though the result may not be stored yet.
         has_raised_cancel: in a plain run, its function has raised `CancelledError` though nobody cancelled it.
@@ -152,7 +151,6 @@ class Call:
     all_contestants: tuple[Contestant, ...] = ()
     began: int = 0
     is_kept: bool = False
-    has_other_input: bool = False
     has_paused: bool = False
     has_returned: bool = False
     has_raised_cancel: bool = False
@@ -381,8 +379,6 @@ class Replay:
                 await self._check_new_effect(call)
             elif call.given or self.divergence.kept:
                 await self.divergence.check_result_is_own(call)
-            if call.step and call.step.step.on_replayed and call.has_outcome:
-                await call.step.step.on_replayed(call)
             if call.step and call.step.step.on_admitted:
                 call.step.step.on_admitted()
             if self.has_races:

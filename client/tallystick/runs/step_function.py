@@ -7,7 +7,7 @@ The parameters `effect_key` and `state` are filled by the run. They are no part 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
@@ -28,7 +28,6 @@ from tallystick.runs.json_conversion import Types
 from tallystick.runs.retry import GiveUp, RetryPolicy
 
 if TYPE_CHECKING:
-    from tallystick.runs.replay import Call
     from tallystick.runs.scope import Scope
 
 EFFECT_KEY: Final = "effect_key"
@@ -65,7 +64,6 @@ class StepFunction:
         only_asks: it asks a question for a framework, and runs no code of the program.
         may_clean_up: False for an adapter's own call, such as that of a model, which has no cleanup of the program.
         on_admitted: is called once neither a hold nor a cancel has stopped the call.
-        on_replayed: gets the `Call` before the code gets its stored outcome, and may hold the run.
     """
 
     function: Callable[..., object]
@@ -86,7 +84,6 @@ class StepFunction:
     only_asks: bool = field(default=False, kw_only=True)
     may_clean_up: bool = field(default=True, kw_only=True)
     on_admitted: Callable[[], None] | None = field(default=None, compare=False, kw_only=True)
-    on_replayed: Callable[[Call], Awaitable[None]] | None = field(default=None, compare=False, kw_only=True)
 
     @property
     def body(self) -> Callable[..., object]:
