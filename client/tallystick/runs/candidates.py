@@ -242,6 +242,9 @@ def _is_alike(origin: Origin, call: Call) -> bool:
         is_moved = origin.outer != Origin.of(call.cause).outer or origin.effect != call.effect
         if origin.has_identity(call.identity):
             return is_moved
+        loop = cast("list[int]", call.step.identity["loop"]) if call.step and call.effect != STEP else None
+        if loop and loop[2] < 0 and origin.is_of_other_turn(call.identity):
+            return False  # `repeat` has begun its turn, and would again be the only decision.
         return call.effect != STEP and origin.effect == call.effect  # The agent's loop may have got another key.
     return origin.effect in ("", call.effect)
 

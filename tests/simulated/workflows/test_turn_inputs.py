@@ -363,6 +363,19 @@ async def test_the_retry_of_a_batch_pays_each_order_once(cluster, client, failur
 
 
 @simulated()
+async def test_one_decision_covers_the_tools_of_a_new_turn(cluster, client):
+    code.missing = "B"
+    async with client.worker(batch):
+        await has_status(run := await client.agent("a").start(batch), "failed")
+        code.missing = ""
+        await run.retry()
+        await is_held(run)
+        await run.resolve("repeat")
+        await client.agent("a").send("go on")
+        assert await run.result(timeout_s=60) == "ABCDE"
+
+
+@simulated()
 async def test_a_new_turn_keeps_its_key_after_a_kill(cluster, client):
     code.missing = "B"
     async with killed_afterwards(cluster, batch):
