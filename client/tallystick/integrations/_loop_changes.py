@@ -150,7 +150,7 @@ def note_passed(scope: Scope, steps: list[StoredCall], *, are_due: bool = False)
 
 def may_have_handled_error(scope: Scope, step: StoredCall) -> bool:
     """Return whether a step lies between a failure and its retry, so that unchanged code may not ask for it again."""
-    return any(failed < step.seq < retried for failed, retried in scope.run.replay.notes.retried_failures)
+    return scope.run.replay.notes.follows_retried_failure(step.seq)
 
 
 async def unasked_steps(scope: Scope) -> list[StoredCall]:

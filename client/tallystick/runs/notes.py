@@ -92,14 +92,11 @@ class Note:
 
 
 class Notes:
-    """The notes of one run.
-
-    Attributes:
-        retried_failures: for each failure of an earlier execution that was withdrawn, the seqs between which it held.
-    """
+    """The notes of one run."""
 
     def __init__(self, run: str, log: RunLog) -> None:
-        self.retried_failures: list[tuple[int, float]] = []
+        self._retried_failures: list[tuple[int, float]] = []
+        """For each failure of an earlier execution that was withdrawn, the seqs between which it held."""
         self._run = run
         self._log = log
         self._by_kind: dict[str, dict[str, Note]] = defaultdict(dict)
@@ -124,12 +121,12 @@ class Notes:
             if note.name not in forgotten:
                 self._by_kind[note.kind][note.key] = note
         failures = (note for note in found if note.kind == FAILURE and note.name in forgotten)
-        self.retried_failures = [(note.seq, forgotten[note.name]) for note in failures]
+        self._retried_failures = [(note.seq, forgotten[note.name]) for note in failures]
         return found
 
     def follows_retried_failure(self, seq: int) -> bool:
         """Return whether a seq lies between a failure and the retry that has withdrawn it."""
-        return any(failed < seq < retried for failed, retried in self.retried_failures)
+        return any(failed < seq < retried for failed, retried in self._retried_failures)
 
     def get(self, kind: str, key: str) -> Note | None:
         """Return a note, or None."""
@@ -190,7 +187,7 @@ class Notes:
             if self.get(note.kind, note.key) is note:
                 del self._by_kind[note.kind][note.key]
                 if note.kind == FAILURE and note.seq:
-                    self.retried_failures.append((note.seq, math.inf))
+                    self._retried_failures.append((note.seq, math.inf))
             self._unwritten.pop(note, None)
             if note.was_sent:
                 names.append(note.name)
