@@ -43,6 +43,7 @@ _SURVEYS_AT_ONCE: Final = 16
 
 EDIT_CONTEXT: Final = "agent.edit_context"
 READ_CONTEXT: Final = "agent.read_context"
+_UNDOING: Final = frozenset({"run.cancel", "run.retry", "run.resolve", "agent.schedule", "agent.unschedule"})
 _COUNTED: Final = frozenset(
     {RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read", EDIT_CONTEXT, READ_CONTEXT}
 )
@@ -290,4 +291,4 @@ def _may_undo(call: Call) -> bool:
     """Return whether a call may undo earlier work. An adapter's own steps don't, such as one that saves a turn."""
     if call.step and not call.effect:
         return is_of_program(call.caller.scope, call.label)
-    return call.does_work
+    return call.does_work or call.label in _UNDOING

@@ -216,6 +216,7 @@ HANDLERS = {
     "task": lambda agent: asyncio.gather(refund()),
     "failed task": lambda agent: asyncio.gather(refund(fails=True)),
     "plain child": lambda agent: agent.client.agent("bank").run(refunds),
+    "unschedule": lambda agent: agent.unschedule("fee"),
     "no step": lambda agent: agent.now(),
 }
 
