@@ -5,7 +5,8 @@
 | the error of a step or question            | that error, its chain, and failures that no call followed |
 | an error of the code itself                | all                                                        |
 
-The same holds for an attempt at a step that calls steps.
+The same holds for an attempt at a step that calls steps. A chain ends at a failure whose handler has done work before
+another call failed there: that work may be a fallback, which must not happen beside the call that it has replaced.
 """
 
 from __future__ import annotations
@@ -31,12 +32,14 @@ class Failure:
         notes: those that remember it.
         is_waiting: it is the timeout of a question.
         calls_before: the number of calls that the scope had begun by then.
+        work_before: the number of calls that had done work by then, or may have.
     """
 
     error: BaseException
     notes: list[Note]
     is_waiting: bool
     calls_before: int
+    work_before: int
 
     def is_raised_as(self, error: BaseException | None) -> bool:
         """Return whether this is the error. asyncio copies a `TimeoutError` on its way between threads."""
@@ -54,7 +57,7 @@ class Failures:
         self.on_their_way: dict[str, Note] = {}
         """By name, the stored failures that wait for their turn to be raised in this replay."""
         self._raised: list[Failure] = []
-        self._calls = 0
+        self._calls = self._work = 0
         self._last_calls: _ByError = {}
         """The number and name of the last call that was made while each exception, or none, was being handled."""
         self._last_effects: _ByError = {}
@@ -66,6 +69,10 @@ class Failures:
         """Record that the code makes a call."""
         self._calls += 1
         self._last_calls[id(handling)] = (handling, self._calls, label)
+
+    def work_ends(self) -> None:
+        """Record that a step, a child or a write has finished, or that an effect has failed and may have happened."""
+        self._work += 1
 
     def step_runs(self, label: str, handling: BaseException | None) -> None:
         """Record that a step of the program, a child or a write begins, or gets its stored outcome."""
@@ -93,7 +100,7 @@ class Failures:
 
     def add(self, error: BaseException, notes: list[Note], *, is_waiting: bool) -> None:
         """Record the failure of a call."""
-        self._raised.append(Failure(error, notes, is_waiting, self._calls))
+        self._raised.append(Failure(error, notes, is_waiting, self._calls, self._work))
 
     def returned_together(self, outcomes: Iterable[object]) -> None:
         """Record that the code gets these outcomes only now, so no call so far can depend on the errors among them."""
@@ -118,7 +125,7 @@ class Failures:
             return self._matching(error)
         if not self.is_of_calls(error):
             return list(self._raised)
-        chain = {id(each): each for each in self.chain(error)}
+        chain = {id(each): each for each in self.chain(error, keeps_fallbacks=True)}
         # `gather` raises one of several failures. Nothing can depend on the others if no call has followed them.
         last = max((number for key, (_, number, _) in self._last_calls.items() if key not in chain), default=0)
         return [
@@ -129,7 +136,7 @@ class Failures:
         """Return the failures that a workflow forgets when it is retried after this error. It keeps the others."""
         if self.is_of_calls(error):
             return self.forgotten_by(error)
-        chain = list(self.chain(error))
+        chain = list(self.chain(error, keeps_fallbacks=True))
         return [each for each in self._raised if any(map(each.is_raised_as, chain))]
 
     def cleanup_while_waiting(self, error: BaseException) -> str:
@@ -141,21 +148,26 @@ class Failures:
     def _matching(self, error: BaseException) -> list[Failure]:
         return [each for each in self._raised if each.is_raised_as(error)]
 
-    def chain(self, error: BaseException) -> Iterator[BaseException]:
-        """Yield an error and those that have led to it."""
+    def chain(self, error: BaseException, *, keeps_fallbacks: bool = False) -> Iterator[BaseException]:
+        """Yield an error and those that have led to it, optionally without the failures that work has replaced."""
         seen: set[int] = set()
-        left: list[BaseException | None] = [error]
+        left: list[tuple[BaseException | None, int]] = [(error, 0)]
+        """Each has the `work_before` of the nearest failure that it has led to."""
         while left:
-            each = left.pop()
+            each, work = left.pop()
             if each is None or id(each) in seen:
+                continue
+            failures = self._matching(each)
+            if keeps_fallbacks and any(failure.work_before < work for failure in failures):
                 continue
             seen.add(id(each))
             yield each
+            work = max((failure.work_before for failure in failures), default=work)
             if isinstance(each, BaseExceptionGroup):
-                left += each.exceptions
+                left += [(member, work) for member in each.exceptions]
             # A question in an `except` block only waits, so the failure that led to it still holds.
-            if not any(failure.is_waiting for failure in self._matching(each)):
-                left += [each.__cause__, each.__context__]
+            if not any(failure.is_waiting for failure in failures):
+                left += [(each.__cause__, work), (each.__context__, work)]
 
 
 def cancels_of_task() -> int:

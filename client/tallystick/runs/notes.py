@@ -39,7 +39,7 @@ CHILD_BEGUN: Final = "child"
 DEFAULTS: Final = "defaults"
 EDIT: Final = "edit"
 COLLECTED: Final = "collected"
-LATE_READS: Final = "reads"
+AFTER_ERROR: Final = "followed"
 _FORGOTTEN: Final = "forgotten"
 _KINDS: Final = {
     NOTE + kind: kind
@@ -65,7 +65,7 @@ _KINDS: Final = {
         DEFAULTS,
         EDIT,
         COLLECTED,
-        LATE_READS,
+        AFTER_ERROR,
         _FORGOTTEN,
     )
 }

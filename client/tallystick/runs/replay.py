@@ -35,6 +35,7 @@ from tallystick._model.log import Operation
 from tallystick.errors import TallystickError
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs import pitfalls
+from tallystick.runs.after_error import AfterError
 from tallystick.runs.contestants import (
     Contestant,
     MadeCall,
@@ -60,7 +61,6 @@ from tallystick.runs.identity import (
     stored_label,
 )
 from tallystick.runs.lasting import marking
-from tallystick.runs.late_reads import LateReads
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
 from tallystick.runs.lost_questions import call_with_answers
 from tallystick.runs.newest_outcomes import NewestOutcomes
@@ -114,6 +114,7 @@ class Call:
         is_kept: a person has given it the name of another call.
         has_paused: its last attempt is known to have failed, and the pause after that is over.
         has_returned: the function of its step has returned, though the result may not be stored yet.
+        has_given_up: its step has raised `GiveUp`, so its effect hasn't happened.
         has_raised_cancel: in a plain run, its function has raised `CancelledError` though nobody cancelled it.
         to_forget: the notes of the inner calls whose failure ended its last attempt. They hold until the next attempt
             begins or its own failure is stored, so that a kill before that doesn't give it another attempt.
@@ -153,6 +154,7 @@ class Call:
     is_kept: bool = False
     has_paused: bool = False
     has_returned: bool = False
+    has_given_up: bool = False
     has_raised_cancel: bool = False
     attempts: int = 0
     to_forget: list[Note] = field(default_factory=list)
@@ -272,7 +274,7 @@ class Replay:
         self.stored: Final = StoredCalls(log)
         self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
         self.newest_outcomes: Final = NewestOutcomes()
-        self.late_reads: Final = LateReads(self.notes)
+        self.after_error: Final = AfterError(self.stored, self.notes, self.divergence)
         self.cause: Final = Origin(run_module=module, run_classes=classes).cause
         self.asked_in: Final[dict[str, list[Note]]] = {}
         self.control: Control | None = None
@@ -359,6 +361,7 @@ class Replay:
                     each.loose_ends.call_begins(call, is_cleanup=each.is_stopped)
             for each in call.contestants:
                 await each.call_begins()
+            call.count = call.count or await self.after_error.own_count(call)
             with scope.order.looking():
                 await self._identify(call)
                 if control:
@@ -373,7 +376,7 @@ class Replay:
                     control.call_is_identified(call)
                     await self._look_up(call)
                 await control.admit(call)
-                await self.late_reads.call_begins(call)
+                await self.after_error.call_begins(call)
             may_repeat = (call.effect or call.once_per is not None) and (self.stored.by_name or self.stored.lasting)
             if may_repeat and not (call.has_outcome or self.stored.get(call.name)):
                 await self._check_new_effect(call)
@@ -476,13 +479,17 @@ class Replay:
             caller.scope.record_end(call.name)
         if self.stored.by_name and call.label != LIMIT and isinstance(error, Exception | None):
             self.newest_outcomes.add(caller.scope, call.label, call.outcome_seq if call.has_outcome else math.inf)
-        is_effect = call.effect or call.once_per is not None or self.reads_key(call.label)
+        if error is None and call.does_work:
+            caller.scope.failures.work_ends()
         # A cleanup that has failed may have had its effect too.
-        if is_effect and (error is None or (isinstance(error, Exception) and caller.handling is not None)):
+        if self._is_effect(call) and (error is None or (isinstance(error, Exception) and caller.handling is not None)):
             caller.scope.chain[0].failures.effect_ends(call.label, caller.handling)
         if self.control:
-            self.late_reads.call_ends(call, error)
+            self.after_error.call_ends(call, error)
             self.control.call_ends(call, error)
+
+    def _is_effect(self, call: Call) -> bool:
+        return bool(call.effect or call.once_per is not None or self.reads_key(call.label))
 
     # Identify it, and look it up
 
@@ -495,7 +502,7 @@ class Replay:
         # After `done()` a former call takes no count, since that may be the count of a later equal call.
         elif not (scope.asked_done and self.stored.by_name and await self._take_former(call)):
             call.count = await self._take_count(call)
-            while self.late_reads.is_outdated(call):
+            while self.after_error.is_outdated(call):
                 call.count = scope.counts.next(call.digest)
             if self.stored.by_name and not scope.asked_done:
                 await self._take_former(call)
@@ -742,6 +749,8 @@ class Replay:
         value: dict[str, JSON] = {"step": call.label, "error": stored_error(shown)}
         if shown is not error:
             value["is_cancel"] = True
+        if call.has_given_up:
+            value["has_given_up"] = True
         if names := self.notes.drop(call.to_forget):
             value["names"] = list(names)
         self._raised(call, error, self.add_note(FAILURE, call, **value))
@@ -757,6 +766,8 @@ class Replay:
         if is_waiting:
             scope.open_questions[call.digest, call.caller.made_for] = call.count
         mark_final(error)
+        if (self._is_effect(call) or call.label.startswith(CHILD)) and not failure.value.get("has_given_up"):
+            scope.failures.work_ends()  # Its effect may have happened all the same.
         scope.failures.on_their_way.pop(failure.name, None)
         scope.failures.add(error, [failure, *call.to_forget, *([] if wait is None else [wait])], is_waiting=is_waiting)
         return error

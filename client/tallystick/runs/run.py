@@ -165,7 +165,7 @@ class Run:
                         return await make_with_first_arguments(replay, call, step_call, invoke)
                     return await replay.with_retries(call, step, lambda _: replay.attempt(call, step_call, invoke))
                 except GiveUp as given_up:
-                    error = given_up.error
+                    error, call.has_given_up = given_up.error, True
                 raise error
 
         describe = self._once.describe if step.once_per else self.describe

@@ -366,7 +366,7 @@ class Execution:
         if earlier:
             await self._agent.steps.load(prefix=f"{self.run.name}:")
             await self._replay.load(earlier)
-            self._replay.late_reads.load(stored.retries)
+            self._replay.after_error.load(stored.retries)
             await self._hold.load()
         if stored.cancel:
             self._guard_replay()
@@ -452,10 +452,10 @@ class Execution:
         failures = scope.failures.that_ended(self.cancellation.as_raised(error))
         ending = [note for failure in failures for note in failure.notes]
         ending += self._replay.unseen_failures(scope) if failures else []
-        errors = [*scope.failures.chain(error), *(failure.error for failure in failures)]
+        errors = [*scope.failures.chain(error, keeps_fallbacks=True), *(failure.error for failure in failures)]
         ending += [note for claim in self.claims for note in claim.forgotten_after(errors)]
         forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)
-        self._replay.late_reads.run_fails([] if isinstance(error, GiveUp) else ending, self.retries)
+        self._replay.after_error.run_fails([] if isinstance(error, GiveUp) else ending, self.retries)
         children = {} if isinstance(error, GiveUp) else await self.children.that_ended(failures)
         await self._replay.notes.write()
         raised, frames = error, stored_traceback(error, self._calls.runtime.stored_path)

@@ -183,11 +183,19 @@ class RunHandle(Generic[ResultT]):
         again when the retry leaves that block. If setup and cleanup must both happen again, start a new run.
         If a deploy has changed that call's arguments, even a strict run can repeat it, unless it has `identified_by`.
 
+        If the error came from a call in `except` or `finally`, and that block has finished a step or begun an effect,
+        the retry continues in that block. It may be a fallback, so the call that had led to it isn't made again.
+
         If the run has read its state, a context or a run's status after the error, the retry reads that again. It keeps
         such a read, and warns, if a call outside `except` and `finally` has followed it.
 
         Other errors stay if any call has followed them, since that call may depend on them. If several items of a batch
         can fail, collect their errors and raise an `ExceptionGroup` of them, so that one retry repeats all those items.
+        Pass the item to each of its calls, and give its effects `identified_by` or `once_per`. Otherwise they look like
+        those of the later items, so a strict run is held until you answer `repeat`, and any other gets a warning.
+
+        A retry fails in the same way again if the run has raised `GiveUp`, has cancelled a child that it needs, or has
+        rejected a stored result or read. Start a new run in those cases.
 
         Raises:
             Conflict: `RUN_CONFLICT`, the run has not failed.

@@ -243,7 +243,13 @@ class Hold:
                 f"in its replay {problem}. The stored call is a child that has no result to keep. Deploy the earlier "
                 f"code again, or run the child from its beginning with `{command} repeat`"
             )
-        if self._run.replay.divergence.lost_tasks:
+        divergence = self._run.replay.divergence
+        if not divergence.lost_tasks and all(map(divergence.follows_failure, passed)):
+            return (
+                f"in its retry {problem}. If both calls are for the same work, use `{command} {keep}`. If the new one "
+                "is for other work, make it with `repeat` in place of `keep` and its option"
+            )
+        if divergence.lost_tasks:
             return (
                 f"in its retry {problem}. Make the call with `{command} repeat`. With `{keep}` in place of `repeat`, "
                 "it gets the stored call's result"

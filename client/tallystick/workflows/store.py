@@ -277,7 +277,7 @@ class WorkflowStore:
         if cleanup:
             logger.warning(
                 "run %s of agent %s called %s after the error that ended it. If that undid earlier steps, a retry "
-                "still counts them as done. To try a saga again, start a new run. GiveUp prevents automatic retries",
+                "still counts them as done. To try a saga again, start a new run. End a saga with GiveUp",
                 run_id,
                 agent,
                 cleanup,

@@ -188,7 +188,9 @@ class Waits:
         scope = cast("Scope", CURRENT.get())
         digest = digest_of([RECEIVE, scope.inside])
         spare, notes = self._spare_receives.setdefault(scope, []), self._replay.notes
-        count = spare.pop() if spare else scope.counts.next(digest)
+        call = Call(scope.caller(), RECEIVE, digest, is_question=True)
+        count = spare.pop() if spare else await self._replay.after_error.own_count(call)
+        count = call.count = count or scope.counts.next(digest)
         name = call_name(self._run.name, RECEIVE, digest, count)
         self._unseen[name] = None  # The end of the run puts back a message that was taken and never returned.
         record_received(scope, None)
@@ -200,7 +202,6 @@ class Waits:
                 notes.add(UNSEEN, digest_of(name), {"call": name})
 
         try:
-            call = Call(scope.caller(), RECEIVE, digest, is_question=True, count=count)
             message = await self._replay.call(call, lambda _: self._take_message(call, timeout_s))
         except (asyncio.CancelledError, Cancelled):  # If it has taken a message, the next `receive` gets that.
             put_back()
