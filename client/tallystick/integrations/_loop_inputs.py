@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Final, cast
 
@@ -48,6 +48,8 @@ class LoopInput:
 
     Attributes:
         id: that of the loop. The count in this list can change until the loop's first call.
+        details_when_saved: if the loop's history may already have its turn, this returns what `add` may have got
+            when that turn began.
     """
 
     def __init__(
@@ -64,6 +66,7 @@ class LoopInput:
         self._moves, self._check_order = Moves(scope, kind, key), check_order
         self.id: Final[list[JSON]] = [kind, key, self._moves.count_at(self._position)]
         self.digest = self._prompt = digest
+        self.details_when_saved: Callable[[], Iterable[object]] | None = None
         self._offered = [each for each in self._moves.displaced if each.position < self._position]
         self._around = tasks_around(scope)
         self._topics: dict[str, object] = {}
@@ -103,16 +106,27 @@ class LoopInput:
     async def find_turn(self, label: str, place: JSON) -> None:
         """Take a displaced turn that has the loop's input, unless its own has that too. Name the loop's first call."""
         async with self._lock:
-            if not self._offered:
+            if not (self._offered or self.details_when_saved):
                 return
             with self._calling():
                 own = self._first_call(label, place)
                 inputs = _inputs_in(await self._origin_of(own)) if own else Inputs()
+            self._match_saved_turn([inputs, *(each.inputs for each in self._offered)])
+            if not self._offered:
+                return
             if found := _best_fit(Inputs(self.digest, self._prompt), inputs, self._offered):
                 mark = self._mark(found.turn)
                 marks = [each for each in self._replay.notes.of_kind(DIVERGED) if each.value.get("passed") == mark]
                 self._moves.insert(self._position, found, marks)
             self._take_turn()
+
+    def _match_saved_turn(self, turns: list[Inputs]) -> None:
+        """A turn that its conversation already has is compared by the history in front of it."""
+        stored = {each.whole for each in turns if each.prompt == self._prompt}
+        details, self.details_when_saved = self.details_when_saved, None
+        if details and stored and self.digest not in stored:
+            digests = (digest_of([self._prompt, repr(each)]) for each in details())
+            self.digest = next((each for each in digests if each in stored), self.digest)
 
     async def check(self, label: str, place: JSON) -> None:
         """Hold the run or warn, if the loop's stored first call had another input and now follows a changed call."""

@@ -23,6 +23,11 @@ def last_cut(caller: Scope, conversation_id: str) -> str:
     return _last_cuts.get(caller, {}).get(conversation_id, "")
 
 
+def has_cuts(caller: Scope) -> bool:
+    """Return whether any conversation has a `last_cut`."""
+    return any(_last_cuts.get(caller, {}).values())
+
+
 def set_last_cut(caller: Scope, conversation_id: str, key: str) -> None:
     """Set what `last_cut` returns."""
     _last_cuts.setdefault(caller, {})[conversation_id] = key
@@ -60,11 +65,23 @@ async def save_rest(
 
 def add_rest(newest: Conversation, turn: Conversation, messages: list[ModelMessage]) -> bool:
     """Add those of a turn's messages that a loaded conversation lacks, and return whether there are any."""
-    if rest := _unsaved(messages, newest.messages):
+    if rest := [each for part in _turns_in(messages) for each in _unsaved(part, newest.messages)]:
         newest.messages += rest
         newest.usage = max(turn.usage, newest.usage, key=lambda each: each.requests)
         newest.deferred_tool_requests = turn.deferred_tool_requests
     return bool(rest)
+
+
+def _turns_in(messages: list[ModelMessage]) -> list[list[ModelMessage]]:
+    """Split messages before each prompt that gets a reply. One save may have a new turn between two saved ones."""
+    turns: list[list[ModelMessage]] = [[]]
+    last_reply = max(replies_in(messages).values(), default=0)
+    for at, each in enumerate(messages):
+        is_prompt = each.kind == "request" and not has_results(each)
+        if is_prompt and at < last_reply and any(earlier.kind == "response" for earlier in turns[-1]):
+            turns.append([])
+        turns[-1].append(each)
+    return turns
 
 
 def _unsaved(messages: list[ModelMessage], saved: list[ModelMessage]) -> list[ModelMessage]:

@@ -20,6 +20,7 @@ from pydantic_ai.capabilities import AbstractCapability, UseThreadExecutor
 from pydantic_ai.exceptions import FallbackExceptionGroup, ModelRetry, UnexpectedModelBehavior
 from pydantic_ai.messages import (
     AgentStreamEvent,
+    ModelMessage,
     ModelResponse,
     NativeToolCallPart,
     PartDeltaEvent,
@@ -54,6 +55,8 @@ from tallystick.integrations.pydantic_ai._checks import (
     has_tool_hooks,
     watch_validators,
 )
+from tallystick.integrations.pydantic_ai._cut_turns import has_cuts, last_cut
+from tallystick.integrations.pydantic_ai._inserted_turns import note_turn
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._streams import counted_if_cut, metered
 from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn, Outcome
@@ -182,7 +185,10 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     def get_default_run_id(self) -> str | None:
         """Pydantic AI refuses an id that its history has, as it could in a step's retry or after a change of order."""
         scope = CURRENT.get()
-        return self._counted_id("run") if scope and scope.may_suspend and scope not in _REORDERED else None
+        if not (scope and scope.may_suspend) or scope in _REORDERED:
+            return None
+        may_load_later_turns = has_cuts(scope) and not OPEN_TURN.get()  # In `store.turn`, the cut is part of the id.
+        return None if may_load_later_turns else self._counted_id("run")
 
     def get_default_conversation_id(self, run_id: str) -> str | None:  # noqa: ARG002 - it can differ in a replay
         return self._counted_id("conversation")
@@ -258,6 +264,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             fields = "timestamp", "record_id", "run_id", "conversation_id"  # The ids can't change while the agent runs.
             if "run_id" in restore_stamps(loop, 0, result.new_messages(), *fields):
                 _REORDERED.add(loop.scope)
+            note_turn(loop, result.new_messages())
             return result
 
     async def wrap_node_run(self, ctx: RunContext[Any], *, node: Any, handler: Any) -> Any:
@@ -360,7 +367,9 @@ class _Step:
             label = f"model/{self.name}"
             _begin_reply(loop, label, place)
             if ctx.run_step == 1:
-                loop.check_order(_details(ctx))
+                loop.check_order(_details(ctx, ctx.messages))
+                if loop.given and loop.scope and last_cut(loop.scope, ctx.conversation_id or ""):
+                    loop.given.details_when_saved = partial(_details_when_saved, ctx)
             if any(isinstance(part, RetryFeedbackPart) for last in ctx.messages[-1:] for part in last.parts):
                 await loop.withdraw_text(only_last=True)
         else:
@@ -550,12 +559,26 @@ def _loop_of(name: str, ctx: RunContext[Any]) -> Loop:
     return Loop(name, [name, str((ctx.metadata or {}).get(_KEY, "")), 0])
 
 
-def _details(ctx: RunContext[Any]) -> object:
+def _details(ctx: RunContext[Any], messages: list[ModelMessage]) -> object:
     """Return what distinguishes runs with equal prompts. The instructions are known only at the first model call."""
-    said = [getattr(part, "content", None) for message in ctx.messages for part in message.parts]
+    said = [getattr(part, "content", None) for message in messages for part in message.parts]
     instructions = [getattr(last, "instructions", None) for last in ctx.messages[-1:]]
     conversation = ctx.conversation_id if OPEN_TURN.get() else None  # Otherwise it may be random.
     return [said, instructions, ctx.model.model_name, _loops.outline(ctx.deps), conversation]
+
+
+def _details_when_saved(ctx: RunContext[Any]) -> Iterator[object]:
+    """If the history has turns with this run's prompt, yield `_details` for each history that they may have had."""
+
+    def prompts(message: ModelMessage) -> list[object]:
+        return [part.content for part in message.parts if part.part_kind == "user-prompt"]
+
+    *history, request = ctx.messages
+    starts = {at: prompts(each) for at, each in enumerate(history) if prompts(each)}
+    equal = [at for at, each in starts.items() if each == prompts(request)]
+    # A turn that was appended hasn't seen the last turns in front of it.
+    for at in (*equal, *(at for at in reversed(starts) if at < max(equal, default=0))):
+        yield _details(ctx, [*history[:at], request])
 
 
 def _last_calls(ctx: RunContext[Any]) -> list[ToolCallPart]:

@@ -41,6 +41,14 @@ from tallystick.integrations._loops import SCOPES_WITH_LOOPS, model_output_diges
 from tallystick.integrations._values import pack, unpack, unpack_all
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, save_rest, was_cut
 from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row
+from tallystick.integrations.pydantic_ai._inserted_turns import (
+    OtherTurnError,
+    inputs_in,
+    is_other_turn,
+    note_reached,
+    save_inserted,
+    skip_if_saved,
+)
 from tallystick.integrations.pydantic_ai._late_turns import save_late
 from tallystick.integrations.pydantic_ai._unsaved import IN_TURNS, warning_if_unsaved, withdraw_finished
 from tallystick.runs.identity import call_digest
@@ -106,6 +114,8 @@ class TallystickConversationStore(Connected, ConversationStore):
     ) -> list[ConversationEntry]:
         """Store the new messages, and return their entries. The replay of a workflow doesn't store them again.
 
+        If a deploy or a retry puts a durable turn in front of one that the run has saved, the new turn is appended.
+
         Raises:
             ConversationConflict: the conversation was saved or deleted since it was loaded.
             UserError: the result of `run_stream` hasn't been read to its end.
@@ -118,13 +128,18 @@ class TallystickConversationStore(Connected, ConversationStore):
                 entries = await super().save(conversation, **options)
             withdraw_finished(turn.conversation_id, turn.messages)  # A step may save its workflow's turn.
             return entries
+        note_reached(caller, turn)
         with warning_if_unsaved(caller, turn):
             if was_cut(caller, turn):
                 messages = turn.messages[turn.new_message_index :]
                 return await save_rest(caller, self, turn, messages, options.get("scope"))
+            if await skip_if_saved(caller, self, turn, options.get("scope")):
+                return []
             try:
                 with _recording():
                     return await super().save(conversation, **options)
+            except OtherTurnError:
+                return await save_inserted(caller, self, turn, options.get("scope"))
             except ConversationConflict:
                 if isinstance(conversation, Conversation) or (caller, turn.conversation_id) not in IN_TURNS.get():
                     raise
@@ -213,6 +228,7 @@ class TallystickConversationStore(Connected, ConversationStore):
             await self._change(record.conversation_id, partial(self._write_record, record, rows, expected_revision))
             return
         name, answer = self._name(record.conversation_id), _answer_digest(new_entries)
+        inputs = inputs_in(scope, [each.message for each in new_entries])
 
         async def is_written(client: Client) -> bool:
             if new_entries:
@@ -224,10 +240,12 @@ class TallystickConversationStore(Connected, ConversationStore):
             _derive_ids(key, record, new_entries)
             if not await self._connection.call(is_written):
                 await self.write_record(record, new_entries=new_entries, expected_revision=expected_revision)
-            return {"key": key, "answer": answer}
+            return {"key": key, "answer": answer, "inputs": {**inputs}}
 
         stored = await scope.run.record(scope, _SAVE, self._identity(scope, record.conversation_id), write)
         receipt = stored if isinstance(stored, dict) else {"key": stored}  # Earlier versions stored only the key.
+        if is_other_turn(scope, inputs, cast("dict[str, str]", receipt.get("inputs", inputs))):
+            raise OtherTurnError(record.conversation_id)
         _derive_ids(str(receipt["key"]), record, new_entries)
         if answer and receipt.get("answer") not in (None, answer):
             scope.run.replay.notes.warn(_OTHER_ANSWER)
