@@ -334,7 +334,8 @@ class _DryExecution(Execution):
         """A run that was at work just stops at its next call. That is no change, unless it has passed over others."""
         stored = self._replay.stored.by_name
         new = [each.label for each in self._dry.stopped if each.found is None and each.name not in stored]
-        new += ["a write outside steps"] * self._has_tried_write
+        if self._has_tried_write and not self._why_held:  # At a hold, the write is the check's own warning.
+            new.append("a write outside steps")
         if self._dry_cancel.begins_cleanup or not (self._was_waiting or await self._unasked()):
             return ""
         return next((each for each in new if each not in WAITS), new[0] if new and or_wait else "")

@@ -44,7 +44,8 @@ async def test_a_strict_run_is_held_until_a_person_keeps_the_turn(cluster, clien
         assert "gives agent 'bot' another input" in held.detail
         await cluster.sleep(HOLD_S + 10)  # In this replay, the changed step is no longer new.
         assert (await is_held(run)).hold == held.hold
-        assert "would be held" in (await client.check_runs(deployed, strict=True))[0].problem
+        [check] = await client.check_runs(deployed, strict=True)
+        assert ("would be held" in check.problem, check.new_call) == (True, "")
         await run.resolve("keep")
         assert await run.result(timeout_s=60) == "about old"
     assert not (await run.info()).warnings
