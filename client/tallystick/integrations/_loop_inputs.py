@@ -48,6 +48,7 @@ class LoopInput:
 
     Attributes:
         id: that of the loop. The count in this list can change until the loop's first call.
+        caveat: what its hold says about the cost of `repeat`, beginning with a full stop.
         details_when_saved: if the loop's history may already have its turn, this returns what `add` may have got
             when that turn began.
     """
@@ -66,6 +67,7 @@ class LoopInput:
         self._moves, self._check_order = Moves(scope, kind, key), check_order
         self.id: Final[list[JSON]] = [kind, key, self._moves.count_at(self._position)]
         self.digest = self._prompt = digest
+        self.caveat = ""
         self.details_when_saved: Callable[[], Iterable[object]] | None = None
         self._offered = [each for each in self._moves.displaced if each.position < self._position]
         self._around = tasks_around(scope)
@@ -180,7 +182,7 @@ class LoopInput:
             f"it gives agent {self._name!r} another input than before, after a call that is new or has changed. The "
             "agent's stored replies, tool calls and approvals belong to the earlier input"
         )
-        advice = f"Unless both inputs mean the same, {NEW_TURN}"
+        advice = f"Unless both inputs mean the same, {NEW_TURN}{self.caveat}"
         if _inputs_in(await self._origin_of(turn)).prompt == self._prompt:
             advice = f"Only its history, instructions or settings differ, and not its prompt or context. {advice}"
         call = Call(self._scope.caller(), turn.label, "", name=turn.name, key=key)

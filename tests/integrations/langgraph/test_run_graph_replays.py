@@ -196,6 +196,32 @@ def test_a_retry_makes_a_new_turn_between_two_stored_ones():
     simulate(scenario)
 
 
+def test_a_hold_says_how_to_insert_a_turn_before_an_unfinished_one_of_its_thread():
+    @tallystick.workflow(name="shared-thread", strict=True)
+    async def inserting(agent):
+        async def review():
+            return interrupt("Go on?")
+
+        if world.begun["deploy"]:
+            key = "added" if world.begun["key"] else None
+            await run_graph(agent, sequence(lambda: think("ok")), {"log": [await think("B")]}, key=key)
+        return (await run_graph(agent, sequence(lambda: charge(9), review), {"log": ["C"]}))["log"]
+
+    async def scenario(_cluster, client):
+        async with client.worker(inserting):
+            await has_status(run := await client.agent("ann").start(inserting), "waiting")
+            count("deploy")
+            await answer_next(client, run, "yes")
+            assert "give an inserted graph a key" in (await is_held(run)).detail
+            count("key")
+            await run.resolve("repeat")
+            await repeat_until_it_goes_on(run)
+            assert await run.result(timeout_s=60) == ["C", 1, "yes"]
+        assert (len(world.bank), (await run.info()).warnings) == (1, ())
+
+    simulate(scenario)
+
+
 def test_a_renamed_graph_fails_until_its_name_is_back():
     async def pay():
         return [await charge(9), interrupt("Go on?")]

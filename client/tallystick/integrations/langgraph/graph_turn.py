@@ -99,6 +99,10 @@ from tallystick.workflows.execution import Execution, execution_of
 _TURN: Final = "tallystick_turn"
 _OWNER: Final = "tallystick_owner"
 _FINISHED: Final = "tallystick_finished"
+_ENDS_STORED_TURN: Final = (
+    ". If the stored turn is unfinished and has the same thread, it can't continue after that, so give an inserted "
+    "graph a key instead"
+)
 _TIMES_ASKED: Final = 3
 _RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
 """The counts for `run_limit` in LangChain's middleware. LangGraph would forget them at each retry or question."""
@@ -288,6 +292,8 @@ class _Turn:
         await self._loop.find_turn("graph.begin", 0)
         if stored := await self._stored_begin():  # Once this graph has asked for that step, no later one could.
             await self._continues(stored)
+            if self._loop.given and stored[0] == thread_id:
+                self._loop.given.caveat = _ENDS_STORED_TURN
         begin = partial(self._begin, thread_id)
         begun = await self._loop.call("graph.begin", 0, begin, ONE_ATTEMPT, may_suspend=True, is_effect=True)
         if not await self._continues(begun):  # `keep` has just given it the turn of another key.
@@ -363,8 +369,7 @@ class _Turn:
             label, cancellation = f"the graph {self._graph.get_name()!r}", self._execution.cancellation
             problem = (
                 f"it runs {label} in a turn that the graph {old_name!r} has begun. Unless that graph was only renamed, "
-                f"{NEW_TURN}. If the stored turn is unfinished and has the same thread, it can't continue after that, "
-                "so give an inserted graph a key instead"
+                f"{NEW_TURN}{_ENDS_STORED_TURN}"
             )
             # With another input too, it may be an inserted graph, so `keep` isn't offered.
             call = Call(scope.caller(), label, "", name=key, key=key, identity=f"{key}/{self._loop.input_digest}")
