@@ -21,7 +21,7 @@ Read `replay.py` first: it has the path that every call takes. The other modules
                     pitfalls, unsaved_turns and dry_runs (warnings)
     its calls       run (steps and recorded calls), once_per, asking, questions, child_runs, races, contestants
     continuing it   identity (stored names), equal_calls, equal_questions, failures, stored_errors, notes,
-                    recorded_arguments, after_error
+                    recorded_arguments, after_error, skipped_work
     changed code    stored_calls, lasting, former_calls, divergence, candidates, mix_ups
     stored steps    log (those of a run), agent_step (`agent.step`), steps (`agent.steps`), step_values, large_results,
                     turn

@@ -50,7 +50,7 @@ ADDRESSED: Final = ("agent.start", "agent.send", "agent.run")
 APPROVAL: Final = "approval/"
 """The first part of the label of the question that precedes a tool call."""
 
-_OF_ADAPTERS: Final = (APPROVAL, "model/", "tool/", "agent/", "output/", "withdraw/", "session/", "conversation/")
+OF_ADAPTERS: Final = (APPROVAL, "model/", "tool/", "agent/", "output/", "withdraw/", "session/", "conversation/")
 _OF_LIBRARY: Final = ("", ASK, "done", "claim.finish", "claim.release", "graph.begin", "graph.run", "graph.interrupt")
 _WRITES: Final = frozenset(
     [*ADDRESSED, *(f"agent.{each}" for each in ("append", "append_many", "checkpoint", "record", "save", "update"))]
@@ -231,7 +231,7 @@ def is_unmarked_effect(stored: StoredCall) -> bool:
 def is_of_program(scope: Scope, label: str) -> bool:
     """Return whether a label belongs to one of the program's own steps."""
     is_of_agent = label.startswith("agent.") and hasattr(scope.run.given_agent, label.removeprefix("agent."))
-    return not (is_of_agent or label in _OF_LIBRARY or label.startswith(("run.", CHILD, NOTE, *_OF_ADAPTERS)))
+    return not (is_of_agent or label in _OF_LIBRARY or label.startswith(("run.", CHILD, NOTE, *OF_ADAPTERS)))
 
 
 def _is_alike(origin: Origin, call: Call) -> bool:

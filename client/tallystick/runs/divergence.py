@@ -193,11 +193,13 @@ class Divergence:
     async def _warn_if_of_handler(self, call: Call, stored: StoredCall) -> None:
         """No stored fact distinguishes a `finally` block from two calls that share their `identified_by`."""
         await self._stored.with_arguments(call.label, call.digest, call.given)  # This reads its origin.
-        if stored.origin.in_handler and stored.origin.given not in ("", call.given):
+        follows_error = stored.origin.in_handler or (call.effect and self.follows_failure(stored))
+        if follows_error and stored.origin.given not in ("", call.given):
             self._notes.warn(
                 f"a retried run hasn't called {call.label} with its new arguments, because identified_by makes that "
-                "call equal to one that has handled the error. This is right if both are one cleanup in `finally`. "
-                "Otherwise, make that effect by hand, and add the argument that differs to identified_by"
+                "call equal to one that has followed the error. This is right if both are one cleanup in `finally`, "
+                "or only a deploy has changed them. Otherwise, make that effect by hand, and add the argument that "
+                "differs to identified_by"
             )
             await self._notes.write()
 

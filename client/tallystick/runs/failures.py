@@ -5,15 +5,15 @@
 | the error of a step or question            | that error, its chain, and failures that no call followed |
 | an error of the code itself                | all                                                        |
 
-The same holds for an attempt at a step that calls steps. A chain ends at a failure whose handler has done work before
-another call failed there: that work may be a fallback, which must not happen beside the call that it has replaced.
+The same holds for an attempt at a step that calls steps. But a fallback must not happen beside the call that it has
+replaced, so a failure stays if its handler has done work, and a later error has come from there or from further on.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TypeAlias
 
 from tallystick._inspection.stacks import is_from_signal_handler
@@ -24,7 +24,7 @@ from tallystick.runs.notes import Note
 _ByError: TypeAlias = dict[int, tuple[BaseException | None, int, str]]
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class Failure:
     """The failure of a call, as it was raised in this execution.
 
@@ -57,6 +57,9 @@ class Failures:
         self.on_their_way: dict[str, Note] = {}
         """By name, the stored failures that wait for their turn to be raised in this replay."""
         self._raised: list[Failure] = []
+        self._by_error: dict[int, list[Failure]] = {}
+        self._with_effects: set[Failure] = set()
+        """Those whose handlers have made an effect."""
         self._calls = self._work = 0
         self._last_calls: _ByError = {}
         """The number and name of the last call that was made while each exception, or none, was being handled."""
@@ -70,9 +73,15 @@ class Failures:
         self._calls += 1
         self._last_calls[id(handling)] = (handling, self._calls, label)
 
-    def work_ends(self) -> None:
-        """Record that a step, a child or a write has finished, or that an effect has failed and may have happened."""
+    def work_ends(self, handling: BaseException | None) -> None:
+        """Record that a step, a child or a write has finished, or that an effect has failed and may have happened.
+
+        Args:
+            handling: for an effect, the exception that was being handled.
+        """
         self._work += 1
+        if handling is not None:
+            self._with_effects.update(self._failures_in(handling))
 
     def step_runs(self, label: str, handling: BaseException | None) -> None:
         """Record that a step of the program, a child or a write begins, or gets its stored outcome."""
@@ -100,14 +109,14 @@ class Failures:
 
     def add(self, error: BaseException, notes: list[Note], *, is_waiting: bool) -> None:
         """Record the failure of a call."""
-        self._raised.append(Failure(error, notes, is_waiting, self._calls, self._work))
+        self._raised.append(failure := Failure(error, notes, is_waiting, self._calls, self._work))
+        self._by_error.setdefault(id(error), []).append(failure)
 
     def returned_together(self, outcomes: Iterable[object]) -> None:
         """Record that the code gets these outcomes only now, so no call so far can depend on the errors among them."""
-        errors = {id(each) for each in outcomes}
-        for at, failure in enumerate(self._raised):
-            if id(failure.error) in errors:
-                self._raised[at] = replace(failure, calls_before=self._calls)
+        for each in outcomes:
+            for failure in self._by_error.get(id(each), ()):
+                failure.calls_before = self._calls
 
     def is_of_calls(self, error: BaseException) -> bool:
         """Return whether an error is the failure of a call, or a group of nothing else."""
@@ -115,7 +124,7 @@ class Failures:
             return True
         return isinstance(error, BaseExceptionGroup) and all(map(self.is_of_calls, error.exceptions))
 
-    def forgotten_by(self, error: BaseException) -> list[Failure]:
+    def forgotten_by(self, error: BaseException, *, is_strict: bool = False) -> list[Failure]:
         """Return the failures to forget if this error ends the execution."""
         if is_own_cancel(error) and not self._matching(error):  # A task has replaced the error of its step.
             error = next((each.error for each in reversed(self._raised) if is_own_cancel(each.error)), error)
@@ -123,21 +132,49 @@ class Failures:
             return []
         if isinstance(error, TallystickError):
             return self._matching(error)
+        kept = self.replaced(error, by_own_errors=is_strict)
         if not self.is_of_calls(error):
-            return list(self._raised)
-        chain = {id(each): each for each in self.chain(error, keeps_fallbacks=True)}
+            kept |= self._with_effects.difference(self._failures_in(error))
+            return [each for each in self._raised if each not in kept]
+        chain, ending = {id(each) for each in self.chain(error)}, self._failures_in(error)
         # `gather` raises one of several failures. Nothing can depend on the others if no call has followed them.
         last = max((number for key, (_, number, _) in self._last_calls.items() if key not in chain), default=0)
-        return [
-            each for each in self._raised if each.calls_before >= last or any(map(each.is_raised_as, chain.values()))
-        ]
+        return [each for each in self._raised if (each.calls_before >= last or each in ending) and each not in kept]
 
-    def that_ended(self, error: BaseException) -> list[Failure]:
+    def that_ended(self, error: BaseException, *, is_strict: bool = False) -> list[Failure]:
         """Return the failures that a workflow forgets when it is retried after this error. It keeps the others."""
         if self.is_of_calls(error):
-            return self.forgotten_by(error)
-        chain = list(self.chain(error, keeps_fallbacks=True))
-        return [each for each in self._raised if any(map(each.is_raised_as, chain))]
+            return self.forgotten_by(error, is_strict=is_strict)
+        ending = self._failures_in(error) - self.replaced(error, by_own_errors=is_strict)
+        return [each for each in self._raised if each in ending]
+
+    def replaced(self, error: BaseException, *, by_own_errors: bool) -> set[Failure]:
+        """Return the failures behind an error whose handlers have done work, and have then met another error.
+
+        Args:
+            by_own_errors: that may be an error of the code itself, unless it was raised with `from`.
+        """
+        found: set[Failure] = set()
+        for each in self.chain(error):
+            # `except*` and a `TaskGroup` raise a group while they handle its members.
+            members = self._members_of(each)
+            if members:
+                work = max(failure.work_before for failure in members)
+            elif by_own_errors and isinstance(each, Exception) and not _only_wraps(each):
+                work = self._work
+            else:
+                continue
+            earlier = self._failures_in(each.__context__) - members if each.__context__ else set()
+            found.update(first for first in earlier if first.work_before < work)
+        return found
+
+    def _failures_in(self, error: BaseException) -> set[Failure]:
+        return {failure for each in self.chain(error) for failure in self._matching(each)}
+
+    def _members_of(self, error: BaseException) -> set[Failure]:
+        """Return the failure that an error is, or those in its group, but not the ones that have led to them."""
+        inner = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+        return set(self._matching(error)).union(*map(self._members_of, inner))
 
     def cleanup_while_waiting(self, error: BaseException) -> str:
         """Return the name of a call that was made while this error, a question's timeout, was on its way out; or ""."""
@@ -146,28 +183,25 @@ class Failures:
         return self._last_calls.get(id(error), (None, 0, ""))[2]
 
     def _matching(self, error: BaseException) -> list[Failure]:
+        if type(error) is not TimeoutError:
+            return self._by_error.get(id(error), [])[:]
         return [each for each in self._raised if each.is_raised_as(error)]
 
-    def chain(self, error: BaseException, *, keeps_fallbacks: bool = False) -> Iterator[BaseException]:
-        """Yield an error and those that have led to it, optionally without the failures that work has replaced."""
+    def chain(self, error: BaseException) -> Iterator[BaseException]:
+        """Yield an error and those that have led to it."""
         seen: set[int] = set()
-        left: list[tuple[BaseException | None, int]] = [(error, 0)]
-        """Each has the `work_before` of the nearest failure that it has led to."""
+        left: list[BaseException | None] = [error]
         while left:
-            each, work = left.pop()
+            each = left.pop()
             if each is None or id(each) in seen:
-                continue
-            failures = self._matching(each)
-            if keeps_fallbacks and any(failure.work_before < work for failure in failures):
                 continue
             seen.add(id(each))
             yield each
-            work = max((failure.work_before for failure in failures), default=work)
             if isinstance(each, BaseExceptionGroup):
-                left += [(member, work) for member in each.exceptions]
+                left += each.exceptions
             # A question in an `except` block only waits, so the failure that led to it still holds.
-            if not any(failure.is_waiting for failure in failures):
-                left += [(each.__cause__, work), (each.__context__, work)]
+            if not any(failure.is_waiting for failure in self._matching(each)):
+                left += [each.__cause__, each.__context__]
 
 
 def cancels_of_task() -> int:
@@ -178,6 +212,11 @@ def cancels_of_task() -> int:
 def is_own_cancel(error: BaseException, cancels_before: int = 0) -> bool:
     """Return whether an error is a `CancelledError`, although nobody has cancelled the current task since."""
     return isinstance(error, asyncio.CancelledError) and cancels_of_task() <= cancels_before
+
+
+def _only_wraps(error: BaseException) -> bool:
+    """Return whether an error was raised with `from`, or has the handled one as an argument, as `GiveUp` does."""
+    return error.__suppress_context__ or any(each is error.__context__ for each in error.args)
 
 
 def _is_kill(error: BaseException) -> bool:

@@ -47,6 +47,7 @@ ONCE_PER: Final[dict[str, tuple[str, ...]]] = {}
 
 NAMED_STEP: Final = "agent.step"
 OTHERS_STEP: Final = NOTE + NAMED_STEP
+SLEEP: Final = "agent.sleep"
 LIMIT: Final = "agent.limit"
 IN_LOOP: Final = ("loop", "place")
 """The parameters that identify a call in the loop of a framework's agent."""

@@ -28,6 +28,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -249,6 +250,8 @@ class Replay:
         asked_in: by the id of a step, the notes about its questions in earlier executions.
         control: None for a run that is no workflow.
         before_cancel: checks each call in the replay of a cancelled run, and returns whether to look it up again.
+        retries: how often a workflow's run has been retried.
+        has_made_call: this execution has begun a call that had no stored outcome.
         permits: None until the code uses a limit.
         has_blocks: an earlier execution has entered a block of `Agent.limit`.
         has_races: the code has called `Agent.first`.
@@ -274,7 +277,9 @@ class Replay:
         self.stored: Final = StoredCalls(log)
         self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
         self.newest_outcomes: Final = NewestOutcomes()
-        self.after_error: Final = AfterError(self.stored, self.notes, self.divergence)
+        self.retries = 0
+        self.has_made_call = False
+        self._after_errors: WeakKeyDictionary[Scope, AfterError] = WeakKeyDictionary()
         self.cause: Final = Origin(run_module=module, run_classes=classes).cause
         self.asked_in: Final[dict[str, list[Note]]] = {}
         self.control: Control | None = None
@@ -322,6 +327,12 @@ class Replay:
             if note.value["call"] not in by_name
         ]
 
+    def after_error(self, scope: Scope) -> AfterError:
+        """Return what keeps a retry from taking the calls that have followed an error in a scope."""
+        if (found := self._after_errors.get(scope)) is None:
+            found = self._after_errors[scope] = AfterError(self.notes, scope.id, self.retries if self.control else None)
+        return found
+
     # The path of a call
 
     async def call(self, call: Call, make: Callable[[Call], Awaitable[JSON]]) -> JSON:
@@ -361,7 +372,7 @@ class Replay:
                     each.loose_ends.call_begins(call, is_cleanup=each.is_stopped)
             for each in call.contestants:
                 await each.call_begins()
-            call.count = call.count or await self.after_error.own_count(call)
+            call.count = call.count or await self.after_error(scope).own_count(call)
             with scope.order.looking():
                 await self._identify(call)
                 if control:
@@ -376,7 +387,7 @@ class Replay:
                     control.call_is_identified(call)
                     await self._look_up(call)
                 await control.admit(call)
-                await self.after_error.call_begins(call)
+            await self.after_error(scope).call_begins(call)
             may_repeat = (call.effect or call.once_per is not None) and (self.stored.by_name or self.stored.lasting)
             if may_repeat and not (call.has_outcome or self.stored.get(call.name)):
                 await self._check_new_effect(call)
@@ -396,7 +407,7 @@ class Replay:
             if not call.has_outcome:
                 if self.permits:
                     await self.permits.take_for_blocks(call)
-                call.began = scope.order.now()
+                call.began, self.has_made_call = scope.order.now(), True
                 return
             if call.failure is not None and not call.contestants and not call.is_question:
                 scope.failures.on_their_way[call.failure.name] = call.failure
@@ -480,13 +491,17 @@ class Replay:
         if self.stored.by_name and call.label != LIMIT and isinstance(error, Exception | None):
             self.newest_outcomes.add(caller.scope, call.label, call.outcome_seq if call.has_outcome else math.inf)
         if error is None and call.does_work:
-            caller.scope.failures.work_ends()
+            self._work_ends(call)
         # A cleanup that has failed may have had its effect too.
         if self._is_effect(call) and (error is None or (isinstance(error, Exception) and caller.handling is not None)):
             caller.scope.chain[0].failures.effect_ends(call.label, caller.handling)
+        self.after_error(caller.scope).call_ends(call, error)
         if self.control:
-            self.after_error.call_ends(call, error)
             self.control.call_ends(call, error)
+
+    def _work_ends(self, call: Call) -> None:
+        for scope in call.caller.scope.chain:
+            scope.failures.work_ends(call.caller.handling if self._is_effect(call) else None)
 
     def _is_effect(self, call: Call) -> bool:
         return bool(call.effect or call.once_per is not None or self.reads_key(call.label))
@@ -502,7 +517,7 @@ class Replay:
         # After `done()` a former call takes no count, since that may be the count of a later equal call.
         elif not (scope.asked_done and self.stored.by_name and await self._take_former(call)):
             call.count = await self._take_count(call)
-            while self.after_error.is_outdated(call):
+            while self.after_error(scope).is_outdated(call):
                 call.count = scope.counts.next(call.digest)
             if self.stored.by_name and not scope.asked_done:
                 await self._take_former(call)
@@ -686,6 +701,8 @@ class Replay:
             if call.is_limited and self.permits:
                 await self.permits.wait_for_threads()
             call.to_forget = self.to_try_again(inner, error)
+            if not call.label.startswith("graph."):  # A graph continues from its checkpoint, and not from its top.
+                self.after_error(inner).note_calls(call.to_forget)
             raise
         except asyncio.CancelledError as error:
             if not (self.control or call.has_lost) and is_own_cancel(error, cancels):
@@ -767,7 +784,7 @@ class Replay:
             scope.open_questions[call.digest, call.caller.made_for] = call.count
         mark_final(error)
         if (self._is_effect(call) or call.label.startswith(CHILD)) and not failure.value.get("has_given_up"):
-            scope.failures.work_ends()  # Its effect may have happened all the same.
+            self._work_ends(call)  # Its effect may have happened all the same.
         scope.failures.on_their_way.pop(failure.name, None)
         scope.failures.add(error, [failure, *call.to_forget, *([] if wait is None else [wait])], is_waiting=is_waiting)
         return error
@@ -781,7 +798,7 @@ class Replay:
         """Return the notes to forget after an error has ended an execution or an attempt. `failures.py` says which."""
         failures = scope.failures
         failures.has_ended = True
-        forgotten = failures.forgotten_by(error)
+        forgotten = failures.forgotten_by(error, is_strict=self.divergence.is_strict)
         if failures.is_of_calls(error):
             mark_final(error)  # It may be a copy of the one that was marked.
         elif forgotten and not scope.inside:

@@ -20,6 +20,7 @@ from tallystick._inspection.stacks import call_site
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import without_shape
+from tallystick._util.caller_thread import CALLER_ERROR, running_loop
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs import pitfalls
 from tallystick.runs.current import CURRENT as CURRENT
@@ -187,14 +188,15 @@ class Scope:
         """Describe the code that is making a call. It must be called in that code's context."""
         if is_thread is None:  # The blocking client makes its calls on the event loop, for a thread that waits.
             is_thread = caller_thread.get() is not None
+        handling = sys.exception() or (CALLER_ERROR.get() if is_thread and running_loop() else None)
         scope, answers = _LAST_DONE.get() or (None, ())
         if scope is not self:
-            return Caller(self, is_thread, sys.exception())
+            return Caller(self, is_thread, handling)
         *around, (_, step, is_done, ends_before) = answers
         outer = [each for each in around if not each.is_done]
         within = ",".join(f"{digest_of(each.label)[:6]}:{each.step[:ITEM_CHARS]}" for each in outer)
         left = next((each.step[:ITEM_CHARS] for each in outer if self._item_ends.get(each.step, -1) >= ends_before), "")
-        return Caller(self, is_thread, sys.exception(), step, is_done, call_site(caller_thread.get()), within, left)
+        return Caller(self, is_thread, handling, step, is_done, call_site(caller_thread.get()), within, left)
 
 
 @dataclass(frozen=True, slots=True)

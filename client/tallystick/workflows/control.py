@@ -14,7 +14,7 @@ from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.runs.candidates import is_of_program
 from tallystick.runs.contestants import contestants_of
-from tallystick.runs.identity import LIMIT
+from tallystick.runs.identity import LIMIT, SLEEP
 from tallystick.runs.previews import with_stored_path
 from tallystick.runs.races import FIRST
 from tallystick.runs.replay import Call
@@ -34,7 +34,7 @@ from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Suspended
-from tallystick.workflows.waits import RECEIVE, SLEEP, WAITS
+from tallystick.workflows.waits import RECEIVE, WAITS
 
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""

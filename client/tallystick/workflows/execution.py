@@ -55,6 +55,7 @@ from tallystick.workflows.new_errors import stored_traceback
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.overwrites import Overwrites
 from tallystick.workflows.restores import Restore
+from tallystick.workflows.retry_warnings import warn_of_failure, warn_of_retry
 from tallystick.workflows.saves import Saves
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import Duration
@@ -358,7 +359,7 @@ class Execution:
         self._step_output.attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
         kept = [(step.ended_seq, step.name) for step in earlier if step.is_completed and NOTE not in step.name]
         self._last_kept = max(kept, default=(0, ""))[1]
-        self._replay.divergence.was_retried = stored.retries > 0
+        self._replay.divergence.was_retried, self._replay.retries = stored.retries > 0, stored.retries
         if stored.has_run_before and not stored.has_no_lasting_steps:
             log, started = self._agent_log, stored.started_unix_ms
             calls = await lasting_calls(log, self.run.name, since_unix_ms=started, had_turn=not stored.retries)
@@ -366,7 +367,6 @@ class Execution:
         if earlier:
             await self._agent.steps.load(prefix=f"{self.run.name}:")
             await self._replay.load(earlier)
-            self._replay.after_error.load(stored.retries)
             await self._hold.load()
         if stored.cancel:
             self._guard_replay()
@@ -375,6 +375,7 @@ class Execution:
             ending = self._replay.notes.named(failure.get("forget", ()))
             if "children" not in failure and any(note.value.get("step") == "run.result" for note in ending):
                 self.children.unlisted_until_ms = await self.waits.now_unix_ms()
+            warn_of_retry(self._replay, self.id, failure, ending)
             await self._forget(failure.get("forget", ()))
             await self.children.retry(failure)
 
@@ -449,13 +450,17 @@ class Execution:
         scope.failures.has_ended = True
         if cleanup := scope.failures.cleanup_while_waiting(error):
             cleaned_up_while_waiting(cleanup)
-        failures = scope.failures.that_ended(self.cancellation.as_raised(error))
+        failures = scope.failures.that_ended(self.cancellation.as_raised(error), is_strict=self.is_strict)
+        kept = scope.failures.replaced(error, by_own_errors=True)
+        if not isinstance(error, GiveUp):
+            warn_of_failure(self._replay, self.id, may_repeat_call=not kept.isdisjoint(failures))
         ending = [note for failure in failures for note in failure.notes]
         ending += self._replay.unseen_failures(scope) if failures else []
-        errors = [*scope.failures.chain(error, keeps_fallbacks=True), *(failure.error for failure in failures)]
+        errors = [each for each in scope.failures.chain(error) if not any(one.is_raised_as(each) for one in kept)]
+        errors += [failure.error for failure in failures]
         ending += [note for claim in self.claims for note in claim.forgotten_after(errors)]
         forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)
-        self._replay.after_error.run_fails([] if isinstance(error, GiveUp) else ending, self.retries)
+        self._replay.after_error(scope).note_calls([] if isinstance(error, GiveUp) else ending)
         children = {} if isinstance(error, GiveUp) else await self.children.that_ended(failures)
         await self._replay.notes.write()
         raised, frames = error, stored_traceback(error, self._calls.runtime.stored_path)

@@ -142,9 +142,10 @@ class RunHandle(Generic[ResultT]):
     async def cancel(self, *, force: bool = False, descendants: bool = False) -> None:
         """Cancel the run and its children, without waiting for their ends. A run that has ended stays as it is.
 
-        A queued run ends at once. Otherwise its code gets `asyncio.CancelledError`, or `tallystick.Cancelled` if it is
-        blocking, and the steps that it calls afterwards still run. The cancel also reaches the runs behind a child
-        that has ended, unless they are planned for a later time.
+        A queued run ends at once and without cleanup, also if it is queued for a retry. Otherwise its code gets
+        `asyncio.CancelledError`, or `tallystick.Cancelled` if it is blocking, and the steps that it calls afterwards
+        still run. The cancel also reaches the runs behind a child that has ended, unless they are planned for a later
+        time.
 
         The run ends once the tasks that got the cancel have ended, such as those of an `asyncio.gather`. If they
         outlast its function, it keeps its worker for up to ten minutes, and then ends with a warning. Their errors
@@ -184,7 +185,9 @@ class RunHandle(Generic[ResultT]):
         If a deploy has changed that call's arguments, even a strict run can repeat it, unless it has `identified_by`.
 
         If the error came from a call in `except` or `finally`, and that block has finished a step or begun an effect,
-        the retry continues in that block. It may be a fallback, so the call that had led to it isn't made again.
+        the retry continues in that block. It may be a fallback, so the call that had led to it isn't made again. A
+        strict run does the same if the block's own code raises a new error. If that error only reports the first one,
+        write `raise ... from error`, so that the retry repeats the failed call.
 
         If the run has read its state, a context or a run's status after the error, the retry reads that again. It keeps
         such a read, and warns, if a call outside `except` and `finally` has followed it.
@@ -195,7 +198,7 @@ class RunHandle(Generic[ResultT]):
         those of the later items, so a strict run is held until you answer `repeat`, and any other gets a warning.
 
         A retry fails in the same way again if the run has raised `GiveUp`, has cancelled a child that it needs, or has
-        rejected a stored result or read. Start a new run in those cases.
+        raised an error that doesn't come `from` that of a call. Start a new run in those cases.
 
         Raises:
             Conflict: `RUN_CONFLICT`, the run has not failed.

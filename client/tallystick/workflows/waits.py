@@ -17,7 +17,7 @@ from tallystick._model.json import JSON
 from tallystick.errors import Invalid, NotFound
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.contestants import Received, record_received, take_turn
-from tallystick.runs.identity import ASK, LIMIT, NOTE, call_name
+from tallystick.runs.identity import ASK, LIMIT, NOTE, SLEEP, call_name
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.notes import ASKED, UNSEEN, WAIT
 from tallystick.runs.questions import Question, Questions, check_answer, id_in_use
@@ -39,7 +39,6 @@ _Came: TypeAlias = Callable[[], Awaitable[int]] | None
 """Returns the cluster time of what a wait waits for, or 0 if that hasn't come. It decides races."""
 
 RECEIVE: Final = "agent.receive"
-SLEEP: Final = "agent.sleep"
 WAIT_FOR: Final = "agent.wait_for"
 WAITS: Final = frozenset({RECEIVE, SLEEP, WAIT_FOR, "run.result", "agent.results", LIMIT, ASK})
 
@@ -189,7 +188,7 @@ class Waits:
         digest = digest_of([RECEIVE, scope.inside])
         spare, notes = self._spare_receives.setdefault(scope, []), self._replay.notes
         call = Call(scope.caller(), RECEIVE, digest, is_question=True)
-        count = spare.pop() if spare else await self._replay.after_error.own_count(call)
+        count = spare.pop() if spare else await self._replay.after_error(scope).own_count(call)
         count = call.count = count or scope.counts.next(digest)
         name = call_name(self._run.name, RECEIVE, digest, count)
         self._unseen[name] = None  # The end of the run puts back a message that was taken and never returned.

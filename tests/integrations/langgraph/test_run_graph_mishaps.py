@@ -402,3 +402,20 @@ async def test_a_blocking_node_does_not_swap_the_results_of_its_tasks(ann):
 
     with pytest.raises(tallystick.Invalid, match="another order"):
         await turn(ann, chain(node=node).compile())
+
+
+async def test_the_next_attempt_at_a_node_continues_its_fallback(ann):
+    @task
+    async def call(service):
+        if count(service) == 1 and service != "invoice":
+            raise ConnectionError
+
+    async def node(state):
+        try:
+            await call("card")
+        except ConnectionError:
+            await call("invoice")
+            await call("mail")
+
+    await turn(ann, chain(node=node).compile())
+    assert EVENTS == ["card", "invoice", "mail", "mail"]

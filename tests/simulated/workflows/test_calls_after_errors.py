@@ -166,7 +166,7 @@ async def test_a_retry_warns_if_it_gets_the_time_of_the_error(cluster, client, k
 
 @simulated()
 async def test_a_retry_warns_about_the_read_of_a_worker_that_has_noted_nothing(cluster, client, monkeypatch):
-    monkeypatch.setattr(AfterError, "run_fails", lambda *_: None)
+    monkeypatch.setattr(AfterError, "note_calls", lambda *_: None)
     async with client.worker(reserves):
         await has_status(run := await client.agent("a").start(reserves), "failed")
         info = await retried(run, "waiting", "flight", "hotel", "car")
@@ -364,3 +364,210 @@ async def test_a_retry_continues_a_fallback_that_has_done_work(cluster, client, 
     mend("card", "mail")
     await client.agent("a").run(*call)
     assert [each for each in happened if not each.startswith("mended")] == FALLBACKS[kind][1]
+
+
+async def wrapped_card():
+    try:
+        await by_way_of("card")
+    except ConnectionError as error:
+        raise ValueError from error
+
+
+async def in_task_group(name):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(by_way_of(name))
+
+
+@tallystick.step(attempts=1)
+async def fallback_step():
+    await finishes_then_fails()
+
+
+async def fallback_with_group():
+    await by_way_of("wallet")
+    await in_task_group("mail")
+
+
+async def fallback_with_own_error():
+    await by_way_of("wallet")
+    attempted("mail", ValueError)
+
+
+FORMS = {
+    "wrapped": (wrapped_card, finishes_then_fails),
+    "group first": (lambda: in_task_group("card"), finishes_then_fails),
+    "group last": (lambda: by_way_of("card"), fallback_with_group),
+    "step": (lambda: by_way_of("card"), fallback_step),
+    "own error": (lambda: by_way_of("card"), fallback_with_own_error),
+}
+
+
+@tallystick.workflow
+async def pays_somehow(agent, form):
+    try:
+        await FORMS[form][0]()
+    except (OSError, ValueError, ExceptionGroup):
+        await FORMS[form][1]()
+
+
+@pytest.mark.parametrize("is_strict", [True, False])
+@pytest.mark.parametrize("form", FORMS)
+@simulated()
+async def test_each_form_of_a_fallback_is_continued_or_warned_about(cluster, client, form, is_strict):
+    mend("wallet")
+    async with client.worker(pays_somehow, strict=is_strict):
+        await has_status(run := await client.agent("a").start(pays_somehow, form), "failed")
+        warnings = (await run.info()).warnings
+        await retried(run, "done", "card", "mail")
+    is_repeated = form == "own error" and not is_strict
+    assert ("card" in happened, ["start a new run" in each for each in warnings]) == (is_repeated, [True] * is_repeated)
+
+
+@tallystick.step(attempts=2, backoff=0)
+async def pays_in_step():
+    try:
+        await by_keyed_way("card")
+    except ConnectionError:
+        await by_keyed_way("wallet")
+    if "mended card" not in happened:
+        mend("card")
+        raise ValueError
+
+
+@simulated()
+async def test_the_next_attempt_at_a_step_keeps_its_fallback(cluster, client):
+    async def body(agent):
+        await pays_in_step()
+
+    mend("wallet")
+    await client.agent("a").run(body)
+    assert happened == ["mended wallet", "wallet", "mended card"]
+
+
+@tallystick.workflow(strict=True)
+async def reports_error(agent, has_cause):
+    try:
+        await by_way_of("card")
+    except ConnectionError as error:
+        await report("failed")
+        if has_cause:
+            raise ValueError from error
+        raise ValueError  # noqa: B904 - the case under test
+
+
+@pytest.mark.parametrize("has_cause", [True, False])
+@simulated()
+async def test_a_retry_repeats_the_cause_or_says_that_it_has_done_nothing(cluster, client, caplog, has_cause):
+    async with client.worker(reports_error):
+        await has_status(run := await client.agent("a").start(reports_error, has_cause), "failed")
+        await retried(run, "done" if has_cause else "failed", "card")
+    assert ("has made no call again" in caplog.text) != has_cause
+
+
+# Batches whose equal calls come first, or inside a step
+
+
+@tallystick.step(identified_by=(), attempts=1)
+async def reply_to(prompt):
+    attempted(prompt[-1])
+    return f"<{prompt}>"
+
+
+@tallystick.step(identified_by="name")
+async def send_reply(name, text, *, effect_key):
+    happened.append((name, text))
+
+
+async def counted_replies(agent, name):
+    await send_reply(name, await reply_to(await reply_to(name) + name))
+
+
+async def two_messages(agent, name):
+    first = await agent.receive()
+    await find_customer(name, version=False)
+    await send_reply(name, [first, await agent.receive()])
+
+
+async def ticket(agent, name):
+    await find_customer(name, version=False)
+    await send_reply(name, await next_ticket())
+
+
+async def waits_for_objections(agent, name):
+    await find_customer(name, version=False)
+    began = await agent.now(key=name)
+    await agent.sleep(100)
+    await send_reply(name, (await agent.now(key=name) - began).total_seconds() >= 100)
+
+
+ITEMS = {
+    "counted": (counted_replies, {"a": "<<a>a>", "b": "<<b>b>", "c": "<<c>c>"}, 1),
+    "messages": (two_messages, {"a": [1, 2], "b": [3, 6], "c": [4, 5]}, 1),
+    "ticket": (ticket, {"a": 1, "b": 3, "c": 2}, 1),
+    "sleep": (waits_for_objections, dict.fromkeys("abc", True), 0),
+}
+
+
+async def each_item(kind):
+    errors = []
+    for name in "abc":
+        try:
+            await ITEMS[kind][0](tallystick.current_run().agent, name)
+        except ConnectionError as error:
+            errors.append(error)
+    if errors:
+        raise ExceptionGroup("some items have failed", errors)
+
+
+each_item_in_step = tallystick.step(name="each-item", attempts=1)(each_item)
+
+
+@tallystick.workflow(strict=True)
+async def works_on_items(agent, kind, in_step):
+    await (each_item_in_step if in_step else each_item)(kind)
+    await agent.ask("Is that all?")
+
+
+@pytest.mark.parametrize(("kind", "in_step"), [*((each, False) for each in ITEMS), ("counted", True), ("ticket", True)])
+@simulated()
+async def test_each_item_ends_up_with_its_own_outcomes(cluster, client, kind, in_step):
+    mend(*"ac")
+    for number in range(1, 7):
+        await client.agent("a").send(number)
+    async with client.worker(works_on_items):
+        run = await client.agent("a").start(works_on_items, kind, in_step)
+        await asyncio.sleep(300)
+        mend("b")
+        await run.retry()
+        for _ in range(ITEMS[kind][2]):
+            await run.resolve("repeat", hold=(await is_held(run)).hold)
+        async for question in client.questions(follow=True):
+            await has_status(run, "waiting")
+            await client.answer(question, "yes")
+            break
+        await run.result(timeout_s=60)
+    assert dict(each for each in happened if isinstance(each, tuple)) == ITEMS[kind][1]
+    assert (await run.info()).warnings == ()
+
+
+@tallystick.workflow(strict=True)
+async def waits_in_handler(agent):
+    try:
+        await reserve("hotel")
+    except ConnectionError:
+        await agent.sleep(1)
+        await agent.receive()
+        raise
+    began_s = asyncio.get_running_loop().time()
+    await agent.sleep(1.5)
+    happened.append(round(asyncio.get_running_loop().time() - began_s, 1))
+    await agent.receive()
+
+
+@simulated()
+async def test_a_retry_sleeps_again_and_warns_about_the_message_of_its_handler(cluster, client):
+    await client.agent("a").send("noted")
+    async with client.worker(waits_in_handler):
+        await has_status(run := await client.agent("a").start(waits_in_handler), "failed")
+        info = await retried(run, "done", "hotel")
+    assert (happened[-1], ["agent.receive that had followed" in each for each in info.warnings]) == (1.5, [True])

@@ -325,8 +325,10 @@ async def repeat_until_it_goes_on(run):
     """Answer each hold with `repeat`, and return how many of them were about the input of a turn."""
     details = []
     while True:
-        await asyncio.sleep(60)
-        if not (info := await run.info()).is_held:
+        await asyncio.sleep(10)
+        if (info := await run.info()).status in ("queued", "running"):
+            continue
+        if not info.is_held:
             return sum("another input than before" in each for each in details)
         details.append(info.detail)
         assert len(details) < 20

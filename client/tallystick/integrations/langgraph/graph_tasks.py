@@ -703,6 +703,8 @@ class GraphTasks(BaseCallbackHandler):
             if part in self._late and not is_cancel and self._limit.when() is None:
                 self._late.remove(part)
             self._stop_timer(part)
+            if part.is_function and (error is None or scope.has_read_key):
+                part.outer.failures.work_ends(None)  # It may be the fallback for a task that has failed.
             if error is not None and not suspension.over.done():
                 for failure in scope.failures.that_ended(error):  # The part's next attempt makes these calls again.
                     if has_failed or isinstance(failure.error, GraphBubbleUp):  # An `except` block may interrupt.
