@@ -525,7 +525,7 @@ each_item_in_step = tallystick.step(name="each-item", attempts=1)(each_item)
 @tallystick.workflow(strict=True)
 async def works_on_items(agent, kind, in_step):
     await (each_item_in_step if in_step else each_item)(kind)
-    await agent.ask("Is that all?")
+    await agent.ask("Anything else?", as_type=str)
 
 
 @pytest.mark.parametrize(("kind", "in_step"), [*((each, False) for each in ITEMS), ("counted", True), ("ticket", True)])
@@ -543,7 +543,7 @@ async def test_each_item_ends_up_with_its_own_outcomes(cluster, client, kind, in
             await run.resolve("repeat", hold=(await is_held(run)).hold)
         async for question in client.questions(follow=True):
             await has_status(run, "waiting")
-            await client.answer(question, "yes")
+            await client.answer(question, "no")
             break
         await run.result(timeout_s=60)
     assert dict(each for each in happened if isinstance(each, tuple)) == ITEMS[kind][1]
