@@ -148,6 +148,9 @@ class Progress:
             calls = await candidates.unasked(self._scope)
             inner = await self._replay.stored.inside_asked_steps(calls, self._scope)
             effects = await candidates.unasked_effects(calls, self._scope, with_unmarked=True)
+            # A retry makes new calls in front of the effects that followed its error, so a cancel can't wait for those.
+            if self._retries:
+                effects = [each for each in effects if not self._replay.divergence.follows_failure(each)]
             self._effects = sorted(effects, key=_last_seq)
             self._calls = sorted((each for each in calls if each not in inner), key=_last_seq)
             self.is_loaded = True
