@@ -106,7 +106,7 @@ class LoopInput:
         self._replay.newest_outcomes.add(self._scope, "", stored.seq if stored else math.inf, self._tasks[0])
 
     async def find_turn(self, label: str, place: JSON) -> None:
-        """Take a displaced turn that has the loop's input, unless its own has that too. Name the loop's first call."""
+        """Take a displaced turn that has the loop's input, unless its own fits better. Name the loop's first call."""
         async with self._lock:
             if not (self._offered or self.details_when_saved):
                 return
@@ -162,6 +162,8 @@ class LoopInput:
     async def _has_other_input(self, turn: StoredCall) -> bool:
         scope, replay = self._scope, self._replay
         kept = replay.notes.get(BEGUN, _kept_key(turn))
+        if not (kept or self.id[1]) and replay.after_error(scope).is_of_later_work(turn.name):
+            return True  # The digest can't see into every object, so two items may seem to have the same input.
         since_seq = (kept.seq or math.inf) if kept else turn.seq
         follows_new_call = replay.newest_outcomes.of_tasks(scope, self._tasks) > since_seq
         if not kept and may_have_handled_error(scope, turn):  # The call that had failed may be in any task.
@@ -183,13 +185,23 @@ class LoopInput:
             "agent's stored replies, tool calls and approvals belong to the earlier input"
         )
         advice = f"Unless both inputs mean the same, {NEW_TURN}{self.caveat}"
-        if _inputs_in(await self._origin_of(turn)).prompt == self._prompt:
+        inputs = _inputs_in(await self._origin_of(turn))
+        if inputs.whole == self.digest:
+            advice = f"Both inputs look equal, but the stored turn seems to be that of a later item. {advice}"
+        elif inputs.prompt == self._prompt:
             advice = f"Only its history, instructions or settings differ, and not its prompt or context. {advice}"
+        if is_shifted := any(each.position < self._position and each.inputs.whole for each in self._moves.displaced):
+            advice += (
+                ". An earlier `repeat` has displaced a turn that no call has taken. If this call is that turn with a "
+                "changed input, cancel the run, since `keep` would give it the turn after its own"
+            )
         call = Call(self._scope.caller(), turn.label, "", name=turn.name, key=key)
         if not (decide and (decision := await decide(call, [turn], f"{problem}. {advice}"))):
             notes.warn(f"a run goes another way in its replay: {problem}, and the run uses them", key)
         elif decision.keeps:
             notes.replace(BEGUN, key, {"input": self.digest}, [decision.hold])
+            if is_shifted:
+                notes.warn(f"`keep` may have given agent {self._name!r} the turn of a later call, so check its result")
         else:
             await self.repeat(turn, place, decision)
         await notes.write()
@@ -256,8 +268,9 @@ def _inputs_in(origin: Origin) -> Inputs:
 def _best_fit(given: Inputs, own: Inputs, offered: list[Displaced]) -> Displaced | None:
     """The whole input counts first. A turn that shares only the prompt and context leads to another hold."""
     for at, digest in enumerate(given):
-        if own[at] == digest:
+        found = next((each for each in offered if each.inputs[at] == digest), None)
+        if own[at] == digest and not (found and at == 0):  # Turns with equal inputs keep their order.
             break
-        if found := next((each for each in offered if each.inputs[at] == digest), None):
+        if found:
             return found
     return None

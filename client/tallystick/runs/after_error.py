@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.identity import SLEEP, call_digest
+from tallystick.runs.identity import SLEEP, call_digest, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
 from tallystick.runs.skipped_work import READS, SkippedWork, id_of, is_only_counted
 
@@ -100,6 +100,11 @@ class AfterError:
     async def own_count(self, call: Call) -> int:
         """Return a count for a call that must leave the next stored one to later work. Otherwise, return 0."""
         return await self._skipped.own_count(call, self._newest_result_seq) if self._skipped else 0
+
+    def is_of_later_work(self, name: str) -> bool:
+        """Return whether the stored call with this name belongs to work that the retry has yet to reach."""
+        _, digest, count = call_parts(name)
+        return self._skipped is not None and self._skipped.is_early(f"{digest}:{count}", self._newest_result_seq)
 
     async def call_begins(self, call: Call) -> None:
         """Record a call that has been identified, and warn if it gets an outcome that the retry has overtaken."""

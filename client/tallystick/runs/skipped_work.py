@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, cast
 
@@ -84,12 +84,22 @@ class SkippedWork:
     async def own_count(self, call: Call, newest_result_seq: float) -> int:
         """Return a count for a call that must leave the next stored one to later work. Otherwise, return 0."""
         counts = call.caller.scope.counts
+        for gap in self._open_gaps(newest_result_seq):
+            if await self._is_own(call, gap):
+                return gap.number * _COUNTS_APART + counts.next(f"{call.digest}/{gap.number}")
+        return 0
+
+    def is_early(self, call_id: str, newest_result_seq: float) -> bool:
+        """Return whether a stored call came after the end of a gap that the code is in."""
+        gaps = self._open_gaps(newest_result_seq)
+        return any(gap.places.get(call_id, -1) > gap.end for gap in gaps)
+
+    def _open_gaps(self, newest_result_seq: float) -> Iterator[_Gap]:
         for gaps in self._gaps:
             while gaps and gaps[0].listing.value["followed"][gaps[0].end] in self.asked:
                 gaps.popleft()
-            if gaps and gaps[0].listing.seq < newest_result_seq and await self._is_own(call, gaps[0]):
-                return gaps[0].number * _COUNTS_APART + counts.next(f"{call.digest}/{gaps[0].number}")
-        return 0
+            if gaps and gaps[0].listing.seq < newest_result_seq:
+                yield gaps[0]
 
     async def _is_own(self, call: Call, gap: _Gap) -> bool:
         scope, decided = call.caller.scope, self._notes.get(AFTER_ERROR, gap.decision_key)

@@ -325,10 +325,11 @@ async def repeat_until_it_goes_on(run):
     """Answer each hold with `repeat`, and return how many of them were about the input of a turn."""
     details = []
     while True:
-        await asyncio.sleep(10)
-        if (info := await run.info()).status in ("queued", "running"):
-            continue
-        if not info.is_held:
+        for _ in range(6):
+            await asyncio.sleep(10)
+            if (info := await run.info()).is_held:
+                break
+        else:
             return sum("another input than before" in each for each in details)
         details.append(info.detail)
         assert len(details) < 20
@@ -343,6 +344,8 @@ async def repeat_until_it_goes_on(run):
         (["B"], {"given_as": "details"}, 1),
         (["B"], {"key": "ann"}, 1),
         (["B"], {"has_deadline": True}, 1),
+        (["B"], {"given_as": "closure"}, 1),
+        (["BD"], {"given_as": "closure"}, 2),
         (["ABD"], {}, 2),
         (["BD", "B"], {}, 2),
         (["BD", "D"], {"given_as": "details"}, 2),
