@@ -33,6 +33,7 @@ class Failure:
         is_waiting: it is the timeout of a question.
         calls_before: the number of calls that the scope had begun by then.
         work_before: the number of calls that had done work by then, or may have.
+        number: how many failures came before it.
     """
 
     error: BaseException
@@ -40,6 +41,7 @@ class Failure:
     is_waiting: bool
     calls_before: int
     work_before: int
+    number: int
 
     def is_raised_as(self, error: BaseException | None) -> bool:
         """Return whether this is the error. asyncio copies a `TimeoutError` on its way between threads."""
@@ -60,7 +62,7 @@ class Failures:
         self._by_error: dict[int, list[Failure]] = {}
         self._with_effects: set[Failure] = set()
         """Those whose handlers have made an effect."""
-        self._calls = self._work = 0
+        self._calls = self._work = self._passed = 0
         self._last_calls: _ByError = {}
         """The number and name of the last call that was made while each exception, or none, was being handled."""
         self._last_effects: _ByError = {}
@@ -73,15 +75,20 @@ class Failures:
         self._calls += 1
         self._last_calls[id(handling)] = (handling, self._calls, label)
 
-    def work_ends(self, handling: BaseException | None) -> None:
-        """Record that a step, a child or a write has finished, or that an effect has failed and may have happened.
+    def count_work(self, change: int) -> None:
+        """Record that a step, a child or a write begins (1), or has failed without an effect (-1)."""
+        self._work += change
 
-        Args:
-            handling: for an effect, the exception that was being handled.
-        """
-        self._work += 1
-        if handling is not None:
+    def effect_follows(self, handling: BaseException | None) -> None:
+        """Record that an effect has finished, in this scope or in one of its steps."""
+        if handling is None:
+            self._passed = len(self._raised)
+        else:
             self._with_effects.update(self._failures_in(handling))
+
+    def is_passed(self, failure: Failure) -> bool:
+        """Return whether an effect outside handlers has finished since a failure."""
+        return failure.number < self._passed
 
     def step_runs(self, label: str, handling: BaseException | None) -> None:
         """Record that a step of the program, a child or a write begins, or gets its stored outcome."""
@@ -109,7 +116,7 @@ class Failures:
 
     def add(self, error: BaseException, notes: list[Note], *, is_waiting: bool) -> None:
         """Record the failure of a call."""
-        self._raised.append(failure := Failure(error, notes, is_waiting, self._calls, self._work))
+        self._raised.append(failure := Failure(error, notes, is_waiting, self._calls, self._work, len(self._raised)))
         self._by_error.setdefault(id(error), []).append(failure)
 
     def returned_together(self, outcomes: Iterable[object]) -> None:

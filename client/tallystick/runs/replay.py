@@ -48,7 +48,7 @@ from tallystick.runs.contestants import (
 from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
-from tallystick.runs.failures import cancels_of_task, is_own_cancel
+from tallystick.runs.failures import Failure, cancels_of_task, is_own_cancel
 from tallystick.runs.former_calls import Values, find_former, find_respelled
 from tallystick.runs.identity import (
     ASK,
@@ -59,6 +59,7 @@ from tallystick.runs.identity import (
     call_name,
     call_parts,
     classes_in,
+    function_in,
     stored_label,
 )
 from tallystick.runs.lasting import marking
@@ -388,6 +389,8 @@ class Replay:
                     await self._look_up(call)
                 await control.admit(call)
             await self.after_error(scope).call_begins(call)
+            for around in scope.chain if call.does_work else ():
+                around.failures.count_work(1)
             may_repeat = (call.effect or call.once_per is not None) and (self.stored.by_name or self.stored.lasting)
             if may_repeat and not (call.has_outcome or self.stored.get(call.name)):
                 await self._check_new_effect(call)
@@ -490,18 +493,15 @@ class Replay:
             caller.scope.record_end(call.name)
         if self.stored.by_name and call.label != LIMIT and isinstance(error, Exception | None):
             self.newest_outcomes.add(caller.scope, call.label, call.outcome_seq if call.has_outcome else math.inf)
-        if error is None and call.does_work:
-            self._work_ends(call)
+        if error is None and self._is_effect(call):
+            for scope in caller.scope.chain:
+                scope.failures.effect_follows(caller.handling)
         # A cleanup that has failed may have had its effect too.
         if self._is_effect(call) and (error is None or (isinstance(error, Exception) and caller.handling is not None)):
             caller.scope.chain[0].failures.effect_ends(call.label, caller.handling)
         self.after_error(caller.scope).call_ends(call, error)
         if self.control:
             self.control.call_ends(call, error)
-
-    def _work_ends(self, call: Call) -> None:
-        for scope in call.caller.scope.chain:
-            scope.failures.work_ends(call.caller.handling if self._is_effect(call) else None)
 
     def _is_effect(self, call: Call) -> bool:
         return bool(call.effect or call.once_per is not None or self.reads_key(call.label))
@@ -783,8 +783,10 @@ class Replay:
         if is_waiting:
             scope.open_questions[call.digest, call.caller.made_for] = call.count
         mark_final(error)
-        if (self._is_effect(call) or call.label.startswith(CHILD)) and not failure.value.get("has_given_up"):
-            self._work_ends(call)  # Its effect may have happened all the same.
+        may_have_happened = self._is_effect(call) or call.label.startswith(CHILD)
+        if call.does_work and (failure.value.get("has_given_up") or not may_have_happened):
+            for each in scope.chain:
+                each.failures.count_work(-1)
         scope.failures.on_their_way.pop(failure.name, None)
         scope.failures.add(error, [failure, *call.to_forget, *([] if wait is None else [wait])], is_waiting=is_waiting)
         return error
@@ -801,12 +803,29 @@ class Replay:
         forgotten = failures.forgotten_by(error, is_strict=self.divergence.is_strict)
         if failures.is_of_calls(error):
             mark_final(error)  # It may be a copy of the one that was marked.
+        elif scope.inside and isinstance(error, Exception):
+            self._check_next_attempt(scope, error, forgotten)
         elif forgotten and not scope.inside:
             text = "the run of agent %s ended with its own %s, so its next execution tries its %d failed calls again"
             logger.warning(text, self._agent, type(error).__name__, len(forgotten))
         if cleanup := failures.cleanup_while_waiting(error):
             pitfalls.cleaned_up_while_waiting(cleanup)
         return [note for failure in forgotten for note in failure.notes]
+
+    def _check_next_attempt(self, scope: Scope, error: Exception, forgotten: list[Failure]) -> None:
+        """Nothing says whether a step's own error has come from a failure that its code had handled."""
+        step, failures = function_in(scope.inside), scope.failures
+        kept = failures.replaced(error, by_own_errors=True)
+        if not kept.isdisjoint(forgotten) or any(map(failures.is_passed, forgotten)):
+            self.notes.warn(
+                f"step {step} has failed after it had handled the error of a call and done further work. Another "
+                "attempt repeats that call, so check whether both the call and a fallback for it have happened"
+            )
+        elif kept - failures.replaced(error, by_own_errors=False):
+            pitfalls.warn_once(
+                f"step {step} has raised a new error in an `except` block that had done work, so its attempts don't "
+                "repeat the call that has led there. If they should, raise the new error with `from`"
+            )
 
     def warn_if_past_cancel(self, scope: Scope) -> None:
         """Warn if the code continues after it has cancelled one of its calls, since a run does not remember that."""

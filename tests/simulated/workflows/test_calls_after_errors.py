@@ -1,6 +1,7 @@
 """A retry must not take the calls that followed the error for its own, nor repeat a call that a fallback replaced."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -393,7 +394,13 @@ async def fallback_with_own_error():
     attempted("mail", ValueError)
 
 
+@tallystick.step
+async def by_slow_way():
+    await asyncio.sleep(1)
+
+
 FORMS = {
+    "parallel": (lambda: by_way_of("card"), lambda: asyncio.gather(by_slow_way(), by_way_of("mail"))),
     "wrapped": (wrapped_card, finishes_then_fails),
     "group first": (lambda: in_task_group("card"), finishes_then_fails),
     "group last": (lambda: by_way_of("card"), fallback_with_group),
@@ -571,3 +578,64 @@ async def test_a_retry_sleeps_again_and_warns_about_the_message_of_its_handler(c
         await has_status(run := await client.agent("a").start(waits_in_handler), "failed")
         info = await retried(run, "done", "hotel")
     assert (happened[-1], ["agent.receive that had followed" in each for each in info.warnings]) == (1.5, [True])
+
+
+@tallystick.step(attempts=1)
+async def pay_item(name, *, effect_key):
+    if "is slow" in happened:
+        happened.append("paying")
+        await asyncio.sleep(100)
+    attempted(name)
+
+
+@tallystick.workflow(strict=True)
+async def pays_items(agent):
+    errors = []
+    try:
+        for name in "abc":
+            try:
+                await pay_item(name)
+            except ConnectionError as error:
+                errors.append(error)
+    except asyncio.CancelledError:
+        await report("cleanup")
+        raise
+    if errors:
+        raise ExceptionGroup("some payments have failed", errors)
+
+
+@simulated()
+async def test_a_cancel_reaches_the_item_that_a_retry_repeats(cluster, client):
+    mend(*"ac")
+    async with client.worker(pays_items):
+        await has_status(run := await client.agent("a").start(pays_items), "failed")
+        happened.append("is slow")
+        await retried(run, "running", "b")
+        await asyncio.sleep(5)
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert happened[-2:] == ["paying", "cleanup"]
+    assert ["whether a cleanup was skipped" in each for each in (await run.info()).warnings] == [True]
+
+
+@tallystick.step(attempts=2, backoff=0)
+async def tries_providers():
+    for name in ("card", "wallet"):
+        with suppress(ConnectionError):
+            await by_keyed_way(name)
+            break
+    if "mended card" not in happened:
+        mend("card")
+        raise ValueError
+
+
+@simulated()
+async def test_a_step_warns_if_its_next_attempt_repeats_a_call_that_an_effect_has_followed(cluster, client):
+    @tallystick.workflow(name="tries-providers")
+    async def body(agent):
+        await tries_providers()
+
+    mend("wallet")
+    async with client.worker(body):
+        await has_status(run := await client.agent("a").start(body), "done")
+    assert ["both the call and a fallback" in each for each in (await run.info()).warnings] == [True]

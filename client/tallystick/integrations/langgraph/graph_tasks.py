@@ -704,7 +704,7 @@ class GraphTasks(BaseCallbackHandler):
                 self._late.remove(part)
             self._stop_timer(part)
             if part.is_function and (error is None or scope.has_read_key):
-                part.outer.failures.work_ends(None)  # It may be the fallback for a task that has failed.
+                part.outer.failures.count_work(1)  # It may be the fallback for a task that has failed.
             if error is not None and not suspension.over.done():
                 for failure in scope.failures.that_ended(error):  # The part's next attempt makes these calls again.
                     if has_failed or isinstance(failure.error, GraphBubbleUp):  # An `except` block may interrupt.
