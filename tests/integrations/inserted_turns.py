@@ -78,8 +78,11 @@ class InsertedTurns:
                 await has_status(run := await client.agent("ann").start(replayed), "failed")
                 code.missing = ""
                 await run.retry()
-                await is_held(run)
-            await run.resolve("repeat")
+                if "calls agent.first" in (held := await is_held(run)).detail:  # A race without a key is counted too.
+                    await run.resolve("repeat")
+                    held = await is_held(run)
+            assert "another input than before" in held.detail
+            await run.resolve("repeat", hold=held.hold)
             async with _mortal_worker(cluster, replayed, writes):
                 await cluster.sleep(30)
             async with client.worker(replayed):
