@@ -32,12 +32,12 @@ def warn_of_failure(replay: Replay, run_id: str, *, may_repeat_call: bool) -> No
 
 def warn_of_retry(replay: Replay, run_id: str, failure: Mapping[str, Any], forgotten: Sequence[Note]) -> None:
     """Check the stored failure with which a retry begins. Only its first execution has notes to forget."""
-    seqs = [note.seq for note in forgotten if note.kind == FAILURE]
+    seqs = sorted(note.seq for note in forgotten if note.kind == FAILURE)
     if seqs and (cleanup := failure.get("cleanup")):  # `Agent.run` retries without `RunHandle.retry`.
         text = "run %s is retried, and had called %s after its error. If that undid earlier steps, they stay undone"
         logger.warning(text, run_id, cleanup)
     is_of_older_worker = "step_after" not in failure
-    if is_of_older_worker and seqs and any(min(seqs) < each.seq < max(seqs) for each in replay.stored.by_name.values()):
+    if is_of_older_worker and seqs and any(seqs[0] < each.seq < seqs[-1] for each in replay.stored.by_name.values()):
         replay.notes.warn(
             "a run that has failed on a worker of an older version repeats several failed calls in its retry. If one "
             "of them was the fallback for another, check whether both have happened"
