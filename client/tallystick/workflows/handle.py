@@ -197,8 +197,8 @@ class RunHandle(Generic[ResultT]):
         Pass the item to each of its calls, and give its effects `identified_by` or `once_per`. Otherwise they look like
         those of the later items, so a strict run is held until you answer `repeat`, and any other gets a warning.
 
-        A retry fails in the same way again if the run has raised `GiveUp`, has cancelled a child that it needs, or has
-        raised an error that doesn't come `from` that of a call. Start a new run in those cases.
+        With unchanged code, a retry fails in the same way again if the run has raised `GiveUp`, has cancelled a child
+        that it needs, or has raised its own error because of a stored result. Start a new run in those cases.
 
         Raises:
             Conflict: `RUN_CONFLICT`, the run has not failed.
