@@ -25,6 +25,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.child_runs import ChildCall
 from tallystick.runs.equal_calls import Origins
+from tallystick.runs.failed_calls import to_try_again
 from tallystick.runs.former_calls import Values, former_runs, has_classes
 from tallystick.runs.identity import (
     FIRST_RUN,
@@ -204,7 +205,7 @@ class Runs:
                 if child is not None:  # First, or a kill in between would let the child try again.
                     await child.ended(error)
                 with suppress(TallystickError):  # The next execution then raises the failure once more, and forgets it.
-                    await replay.notes.forget(replay.to_try_again(scope, error))
+                    await replay.notes.forget(to_try_again(scope, error))
                 await _store_error(self._agent, name, error)
                 raise
             replay.warn_if_past_cancel(scope)

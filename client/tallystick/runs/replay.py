@@ -8,8 +8,8 @@ Each call of a run takes the path of `Replay.call`, whether it is a step, a ques
 4. Otherwise make the call, after checking that it repeats no stored effect. A step gets several attempts.
 5. Store the result, or the last attempt's error, before the code sees it.
 
-A stored failure holds while the code handles it. If an error ends the execution, `to_try_again` picks the failures to
-forget, so that a retry makes those calls again. A call that is cancelled or killed while its function runs stores no
+A stored failure holds while the code handles it. If an error ends the execution, `failed_calls.py` forgets some
+failures, so that a retry makes those calls again. A call that is cancelled or killed while its function runs stores no
 outcome, so the next execution makes it again. A result that is already on its way to the store survives a cancel.
 
 A workflow also has to be suspended and cancelled, and has output. It adds all that through `Control`. The cancel of a
@@ -48,7 +48,8 @@ from tallystick.runs.contestants import (
 from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
-from tallystick.runs.failures import Failure, cancels_of_task, is_own_cancel
+from tallystick.runs.failed_calls import replayed_error, store_failure, to_try_again
+from tallystick.runs.failures import cancels_of_task, is_own_cancel
 from tallystick.runs.former_calls import Values, find_former, find_respelled
 from tallystick.runs.identity import (
     ASK,
@@ -59,7 +60,6 @@ from tallystick.runs.identity import (
     call_name,
     call_parts,
     classes_in,
-    function_in,
     stored_label,
 )
 from tallystick.runs.lasting import marking
@@ -68,12 +68,11 @@ from tallystick.runs.lost_questions import call_with_answers
 from tallystick.runs.newest_outcomes import NewestOutcomes
 from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEYED, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
-from tallystick.runs.retry import RetryPolicy, mark_final
+from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
 from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction
 from tallystick.runs.stored_calls import StoredCalls
-from tallystick.runs.stored_errors import rebuilt_error, stored_error
 
 if TYPE_CHECKING:
     from tallystick.runs.permits import Permits
@@ -418,9 +417,7 @@ class Replay:
                 await scope.order.wait(call.stored_seq, call.key, call.contestants)
             await _before_outcome(call)
             if call.failure is not None:
-                value = call.failure.value
-                failure = asyncio.CancelledError() if value.get("is_cancel") else rebuilt_error(value["error"])
-                raise self._raised(call, failure, call.failure)  # noqa: TRY301
+                raise replayed_error(call, call.failure)  # noqa: TRY301
         except BaseException as error:
             self._call_ends(call, error)
             raise
@@ -452,7 +449,7 @@ class Replay:
             if scope.failures.has_ended or scope.run.has_ended:
                 return  # The code has left this call behind.
             if isinstance(error, Exception) or (error is not None and call.has_raised_cancel):
-                await self._store_failure(call, error)
+                await store_failure(call, error)
             if call.caller.is_thread:
                 return
             if isinstance(error, Exception | None) or call.has_raised_cancel:
@@ -493,17 +490,18 @@ class Replay:
             caller.scope.record_end(call.name)
         if self.stored.by_name and call.label != LIMIT and isinstance(error, Exception | None):
             self.newest_outcomes.add(caller.scope, call.label, call.outcome_seq if call.has_outcome else math.inf)
-        if error is None and self._is_effect(call):
+        if error is None and self.is_effect(call):
             for scope in caller.scope.chain:
                 scope.failures.effect_follows(caller.handling)
         # A cleanup that has failed may have had its effect too.
-        if self._is_effect(call) and (error is None or (isinstance(error, Exception) and caller.handling is not None)):
+        if self.is_effect(call) and (error is None or (isinstance(error, Exception) and caller.handling is not None)):
             caller.scope.chain[0].failures.effect_ends(call.label, caller.handling)
         self.after_error(caller.scope).call_ends(call, error)
         if self.control:
             self.control.call_ends(call, error)
 
-    def _is_effect(self, call: Call) -> bool:
+    def is_effect(self, call: Call) -> bool:
+        """Return whether a call must not happen twice: it has a key, writes, or outlives the run."""
         return bool(call.effect or call.once_per is not None or self.reads_key(call.label))
 
     # Identify it, and look it up
@@ -700,13 +698,13 @@ class Replay:
         except Exception as error:
             if call.is_limited and self.permits:
                 await self.permits.wait_for_threads()
-            call.to_forget = self.to_try_again(inner, error)
+            call.to_forget = to_try_again(inner, error)
             if not call.label.startswith("graph."):  # A graph continues from its checkpoint, and not from its top.
                 self.after_error(inner).note_calls(call.to_forget)
             raise
         except asyncio.CancelledError as error:
             if not (self.control or call.has_lost) and is_own_cancel(error, cancels):
-                call.has_raised_cancel, call.to_forget = True, self.to_try_again(inner, error)
+                call.has_raised_cancel, call.to_forget = True, to_try_again(inner, error)
             raise
         self.warn_if_past_cancel(inner)
         return result
@@ -759,73 +757,7 @@ class Replay:
             self.notes.add(KEYED, key, {"step": stored_label(label)}, self.cause)
         await self.notes.write()
 
-    # Failures and cancels
-
-    async def _store_failure(self, call: Call, error: BaseException) -> None:
-        shown = error if isinstance(error, Exception) else RuntimeError("the step raised CancelledError")
-        value: dict[str, JSON] = {"step": call.label, "error": stored_error(shown)}
-        if shown is not error:
-            value["is_cancel"] = True
-        if call.has_given_up:
-            value["has_given_up"] = True
-        if names := self.notes.drop(call.to_forget):
-            value["names"] = list(names)
-        self._raised(call, error, self.add_note(FAILURE, call, **value))
-        # These two usually end the execution, so they are stored only if the code goes on to another call.
-        if not (call.is_poll or isinstance(error, TallystickError)):
-            with suppress(TallystickError):  # The note stays unwritten, and no call begins before it is stored.
-                await self.notes.write()
-
-    def _raised(self, call: Call, error: BaseException, failure: Note) -> BaseException:
-        """Record that the code gets the failure of a call, and return its error."""
-        scope, wait = call.caller.scope, self.notes.get(WAIT, call.key)
-        is_waiting = call.is_question and isinstance(error, TimeoutError)
-        if is_waiting:
-            scope.open_questions[call.digest, call.caller.made_for] = call.count
-        mark_final(error)
-        may_have_happened = self._is_effect(call) or call.label.startswith(CHILD)
-        if call.does_work and (failure.value.get("has_given_up") or not may_have_happened):
-            for each in scope.chain:
-                each.failures.count_work(-1)
-        scope.failures.on_their_way.pop(failure.name, None)
-        scope.failures.add(error, [failure, *call.to_forget, *([] if wait is None else [wait])], is_waiting=is_waiting)
-        return error
-
-    def unseen_failures(self, scope: Scope) -> list[Note]:
-        """Return the stored failures that this replay has ended too early to raise, unless a call has followed them."""
-        last = max((each.seq for each in (*self.stored.by_name.values(), *self.stored.lasting.values())), default=0)
-        return [note for note in scope.failures.on_their_way.values() if note.seq > last]
-
-    def to_try_again(self, scope: Scope, error: BaseException) -> list[Note]:
-        """Return the notes to forget after an error has ended an execution or an attempt. `failures.py` says which."""
-        failures = scope.failures
-        failures.has_ended = True
-        forgotten = failures.forgotten_by(error, is_strict=self.divergence.is_strict)
-        if failures.is_of_calls(error):
-            mark_final(error)  # It may be a copy of the one that was marked.
-        elif scope.inside and isinstance(error, Exception):
-            self._check_next_attempt(scope, error, forgotten)
-        elif forgotten and not scope.inside:
-            text = "the run of agent %s ended with its own %s, so its next execution tries its %d failed calls again"
-            logger.warning(text, self._agent, type(error).__name__, len(forgotten))
-        if cleanup := failures.cleanup_while_waiting(error):
-            pitfalls.cleaned_up_while_waiting(cleanup)
-        return [note for failure in forgotten for note in failure.notes]
-
-    def _check_next_attempt(self, scope: Scope, error: Exception, forgotten: list[Failure]) -> None:
-        """Nothing says whether a step's own error has come from a failure that its code had handled."""
-        step, failures = function_in(scope.inside), scope.failures
-        kept = failures.replaced(error, by_own_errors=True)
-        if not kept.isdisjoint(forgotten) or any(map(failures.is_passed, forgotten)):
-            self.notes.warn(
-                f"step {step} has failed after it had handled the error of a call and done further work. Another "
-                "attempt repeats that call, so check whether both the call and a fallback for it have happened"
-            )
-        elif kept - failures.replaced(error, by_own_errors=False):
-            pitfalls.warn_once(
-                f"step {step} has raised a new error in an `except` block that had done work, so its attempts don't "
-                "repeat the call that has led there. If they should, raise the new error with `from`"
-            )
+    # Cancels
 
     def warn_if_past_cancel(self, scope: Scope) -> None:
         """Warn if the code continues after it has cancelled one of its calls, since a run does not remember that."""

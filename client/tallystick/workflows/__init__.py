@@ -18,7 +18,7 @@ claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, 
     new_errors.py      notices an error of changed code that a call in `finally` would hide
     saves.py           finds a stored `save` after an upcaster has changed the state
     overwrites.py      warns when a retry overwrites what later runs have written
-    retry_warnings.py  warns when a retry may repeat or miss work around its error
+    retry.py           stores with a run's error what its retry has to repeat
     restores.py        warns when a run from a backup reaches a new effect
     failed_children.py retries the children whose errors had ended the run
     step_output.py     withdraws the text of attempts that have failed

@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
@@ -27,11 +27,12 @@ from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClaimedLease
 from tallystick.leases.watchdog import WORKFLOW
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking
+from tallystick.runs.failed_calls import record_end
 from tallystick.runs.identity import NAMED_STEP, NOTE
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.log import AgentLog
-from tallystick.runs.notes import DIVERGED, Note
-from tallystick.runs.pitfalls import cleaned_up_while_waiting, released_by_suspension, warn_once
+from tallystick.runs.notes import DIVERGED
+from tallystick.runs.pitfalls import released_by_suspension, warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import Question
 from tallystick.runs.replay import Call, Replay
@@ -55,7 +56,7 @@ from tallystick.workflows.new_errors import stored_traceback
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.overwrites import Overwrites
 from tallystick.workflows.restores import Restore
-from tallystick.workflows.retry_warnings import warn_of_failure, warn_of_retry
+from tallystick.workflows.retry import HeldClaim, Retry
 from tallystick.workflows.saves import Saves
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import Duration
@@ -83,16 +84,6 @@ class Blocking(NamedTuple):
 
     agent: Callable[[Any], object]
     submit: Submit[JSON]
-
-
-class HeldClaim(Protocol):
-    """A task that the run has claimed. `run_claims.py` implements it."""
-
-    def forgotten_after(self, errors: list[BaseException]) -> list[Note]:
-        """Return the note of its release if one of these errors has caused that, so that a retry takes it again."""
-
-    async def run_has_ended(self, *, may_retry: bool) -> None:
-        """Free the task for older clients, which don't look at the run."""
 
 
 class UnderTest(NamedTuple):
@@ -193,6 +184,7 @@ class Execution:
         if test:
             self._replay.skips_pauses = True
             self.suspension.press()
+        self._retry = Retry(self._scope, stored.id, self.children, self.claims)
         self._last_kept = ""
         self._ended_s = 0.0
         self.saves: Final = Saves(self._replay)
@@ -372,10 +364,7 @@ class Execution:
             self._guard_replay()
         if stored.result:  # The run has failed with this, and is retried.
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
-            ending = self._replay.notes.named(failure.get("forget", ()))
-            if "children" not in failure and any(note.value.get("step") == "run.result" for note in ending):
-                self.children.unlisted_until_ms = await self.waits.now_unix_ms()
-            warn_of_retry(self._replay, self.id, failure, ending)
+            await self._retry.begin(failure, self.waits.now_unix_ms)
             await self._forget(failure.get("forget", ()))
             await self.children.retry(failure)
 
@@ -447,21 +436,8 @@ class Execution:
             return code.result()
 
     async def _failure(self, scope: Scope, error: BaseException) -> JSON:
-        scope.failures.has_ended = True
-        if cleanup := scope.failures.cleanup_while_waiting(error):
-            cleaned_up_while_waiting(cleanup)
-        failures = scope.failures.that_ended(self.cancellation.as_raised(error), is_strict=self.is_strict)
-        kept = scope.failures.replaced(error, by_own_errors=True)
-        if not isinstance(error, GiveUp):
-            warn_of_failure(self._replay, self.id, may_repeat_call=not kept.isdisjoint(failures))
-        ending = [note for failure in failures for note in failure.notes]
-        ending += self._replay.unseen_failures(scope) if failures else []
-        errors = [each for each in scope.failures.chain(error) if not any(one.is_raised_as(each) for one in kept)]
-        errors += [failure.error for failure in failures]
-        ending += [note for claim in self.claims for note in claim.forgotten_after(errors)]
-        forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)
-        self._replay.after_error(scope).note_calls([] if isinstance(error, GiveUp) else ending)
-        children = {} if isinstance(error, GiveUp) else await self.children.that_ended(failures)
+        record_end(scope, error)
+        for_retry = await self._retry.plan(error, self.cancellation.as_raised(error))
         await self._replay.notes.write()
         raised, frames = error, stored_traceback(error, self._calls.runtime.stored_path)
         if isinstance(error, GiveUp):
@@ -472,15 +448,7 @@ class Execution:
         logger.warning("run %s of agent %s has failed with %s", self.id, self.agent[1], what)
         if test := UNDER_TEST.get():
             test.errors[self.agent[1], self.id] = error
-        effect = scope.failures.effect_while_handling(raised)
-        return {
-            "error": stored_error(error),
-            "forget": list(forget),
-            **({"cleanup": effect} if effect else {}),
-            "step_after": scope.failures.step_while_handling(raised),  # Older workers stored nothing, not even "".
-            **children,
-            "traceback": frames,
-        }
+        return {"error": stored_error(error), **for_retry, "traceback": frames}
 
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
         self.cancellation.progress.warn_of_early_loss()

@@ -71,7 +71,7 @@ class Progress:
                 self._new_call_ends(call, error)
             elif not (call.outcome_seq or call.label in _BEFORE_WAITS):
                 self._has_continued = True
-        self._has_effect |= bool(call.effect) or call.once_per is not None or self._replay.reads_key(call.label)
+        self._has_effect |= self._replay.is_effect(call)
 
     def _new_call_ends(self, call: Call, error: BaseException | None) -> None:
         if self.has_waited_in(call):

@@ -1,0 +1,102 @@
+"""Store the failure of a call, raise it in each replay, and forget it when its error ends an execution or attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from tallystick._model.json import JSON
+from tallystick.errors import TallystickError
+from tallystick.runs import pitfalls
+from tallystick.runs.failures import Failure
+from tallystick.runs.identity import CHILD, function_in
+from tallystick.runs.notes import FAILURE, WAIT, Note
+from tallystick.runs.retry import mark_final
+from tallystick.runs.scope import Scope
+from tallystick.runs.stored_errors import rebuilt_error, stored_error
+
+if TYPE_CHECKING:
+    from tallystick.runs.replay import Call
+
+logger = logging.getLogger(__name__)
+
+
+async def store_failure(call: Call, error: BaseException) -> None:
+    """Remember the error of a call that was really made, before its caller gets that error."""
+    replay = call.caller.scope.run.replay
+    shown = error if isinstance(error, Exception) else RuntimeError("the step raised CancelledError")
+    value: dict[str, JSON] = {"step": call.label, "error": stored_error(shown)}
+    if shown is not error:
+        value["is_cancel"] = True
+    if call.has_given_up:
+        value["has_given_up"] = True
+    if names := replay.notes.drop(call.to_forget):
+        value["names"] = list(names)
+    _record(call, error, replay.add_note(FAILURE, call, **value))
+    # These two usually end the execution, so they are stored only if the code goes on to another call.
+    if not (call.is_poll or isinstance(error, TallystickError)):
+        with suppress(TallystickError):  # The note stays unwritten, and no call begins before it is stored.
+            await replay.notes.write()
+
+
+def replayed_error(call: Call, failure: Note) -> BaseException:
+    """Return the error to raise for a call whose failure is stored."""
+    error = asyncio.CancelledError() if failure.value.get("is_cancel") else rebuilt_error(failure.value["error"])
+    _record(call, error, failure)
+    return error
+
+
+def _record(call: Call, error: BaseException, failure: Note) -> None:
+    """Record that the code gets the failure of a call."""
+    scope = call.caller.scope
+    replay = scope.run.replay
+    is_waiting = call.is_question and isinstance(error, TimeoutError)
+    if is_waiting:
+        scope.open_questions[call.digest, call.caller.made_for] = call.count
+    mark_final(error)
+    may_have_happened = replay.is_effect(call) or call.label.startswith(CHILD)
+    if call.does_work and (failure.value.get("has_given_up") or not may_have_happened):
+        for each in scope.chain:
+            each.failures.count_work(-1)
+    scope.failures.on_their_way.pop(failure.name, None)
+    wait = replay.notes.get(WAIT, call.key)
+    scope.failures.add(error, [failure, *call.to_forget, *([] if wait is None else [wait])], is_waiting=is_waiting)
+
+
+def record_end(scope: Scope, error: BaseException) -> None:
+    """Record that an error has ended the code of a scope, so that the calls which it has left store no failures."""
+    scope.failures.has_ended = True
+    if cleanup := scope.failures.cleanup_while_waiting(error):
+        pitfalls.cleaned_up_while_waiting(cleanup)
+
+
+def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
+    """Return the notes to forget after an error has ended a plain run or an attempt. `failures.py` says which."""
+    record_end(scope, error)
+    forgotten = scope.failures.forgotten_by(error, is_strict=scope.run.replay.divergence.is_strict)
+    if scope.failures.is_of_calls(error):
+        mark_final(error)  # It may be a copy of the one that was marked.
+    elif scope.inside and isinstance(error, Exception):
+        _check_next_attempt(scope, error, forgotten)
+    elif forgotten and not scope.inside:
+        text = "the run of agent %s ended with its own %s, so its next execution tries its %d failed calls again"
+        logger.warning(text, scope.run.agent[1], type(error).__name__, len(forgotten))
+    return [note for failure in forgotten for note in failure.notes]
+
+
+def _check_next_attempt(scope: Scope, error: Exception, forgotten: list[Failure]) -> None:
+    """Nothing says whether a step's own error has come from a failure that its code had handled."""
+    step, failures = function_in(scope.inside), scope.failures
+    kept = failures.replaced(error, by_own_errors=True)
+    if not kept.isdisjoint(forgotten) or any(map(failures.is_passed, forgotten)):
+        scope.run.replay.notes.warn(
+            f"step {step} has failed after it had handled the error of a call and done further work. Another "
+            "attempt repeats that call, so check whether both the call and a fallback for it have happened"
+        )
+    elif kept - failures.replaced(error, by_own_errors=False):
+        pitfalls.warn_once(
+            f"step {step} has raised a new error in an `except` block that had done work, so its attempts don't "
+            "repeat the call that has led there. If they should, raise the new error with `from`"
+        )

@@ -1,0 +1,98 @@
+"""Store with a run's error what its retry has to repeat, and warn where a retry can't know what the code has meant."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+from tallystick._model.json import JSON
+from tallystick.runs.dry_runs import is_dry_run
+from tallystick.runs.failures import Failure
+from tallystick.runs.notes import FAILURE, Note
+from tallystick.runs.retry import GiveUp
+from tallystick.runs.scope import Scope
+from tallystick.workflows.failed_children import FailedChildren
+
+logger = logging.getLogger(__name__)
+logger.addFilter(lambda _record: not is_dry_run())
+
+
+class HeldClaim(Protocol):
+    """A task that the run has claimed. `run_claims.py` implements it."""
+
+    def forgotten_after(self, errors: list[BaseException]) -> list[Note]:
+        """Return the note of its release if one of these errors has caused that, so that a retry takes it again."""
+
+    async def run_has_ended(self, *, may_retry: bool) -> None:
+        """Free the task for older clients, which don't look at the run."""
+
+
+class Retry:
+    """The part of one execution that continues after the run's last error, and prepares for the next retry."""
+
+    def __init__(self, scope: Scope, run_id: str, children: FailedChildren, claims: Sequence[HeldClaim]) -> None:
+        self._scope, self._replay, self._run_id = scope, scope.run.replay, run_id
+        self._children, self._claims = children, claims
+
+    async def plan(self, error: BaseException, as_raised: BaseException) -> dict[str, JSON]:
+        """Return the fields of a stored error that its retry reads. `as_raised` comes from `Cancellation.as_raised`."""
+        failures = self._scope.failures
+        fields: dict[str, JSON] = {"forget": []}
+        if not isinstance(error, GiveUp):
+            repeated = failures.that_ended(as_raised, is_strict=self._replay.divergence.is_strict)
+            replaced = failures.replaced(error, by_own_errors=True)
+            self._warn_of_failure(may_repeat_call=not replaced.isdisjoint(repeated))
+            notes = self._to_forget(error, repeated, replaced)
+            fields["forget"] = [*self._replay.notes.drop(notes)]
+            self._replay.after_error(self._scope).note_calls(notes)
+            fields |= await self._children.that_ended(repeated)
+        if effect := failures.effect_while_handling(error):
+            fields["cleanup"] = effect
+        fields["step_after"] = failures.step_while_handling(error)  # Older workers stored nothing, not even "".
+        return fields
+
+    async def begin(self, failure: Mapping[str, Any], now_unix_ms: Callable[[], Awaitable[int]]) -> None:
+        """Read the stored error before its notes are forgotten. Only the first execution of a retry still has them."""
+        notes = self._replay.notes.named(failure.get("forget", ()))
+        if "children" not in failure and any(note.value.get("step") == "run.result" for note in notes):
+            self._children.unlisted_until_ms = await now_unix_ms()
+        if not (seqs := sorted(note.seq for note in notes if note.kind == FAILURE)):
+            return
+        if cleanup := failure.get("cleanup"):  # `Agent.run` retries without `RunHandle.retry`.
+            text = "run %s is retried, and had called %s after its error. If that undid earlier steps, they stay undone"
+            logger.warning(text, self._run_id, cleanup)
+        is_of_older_worker = "step_after" not in failure
+        if is_of_older_worker and any(seqs[0] < each.seq < seqs[-1] for each in self._replay.stored.by_name.values()):
+            self._replay.notes.warn(
+                "a run that has failed on a worker of an older version repeats several failed calls in its retry. If "
+                "one of them was the fallback for another, check whether both have happened"
+            )
+
+    def _to_forget(self, error: BaseException, repeated: list[Failure], replaced: set[Failure]) -> list[Note]:
+        notes = [note for failure in repeated for note in failure.notes]
+        notes += self._unseen_failures() if repeated else []
+        chain = self._scope.failures.chain(error)
+        errors = [each for each in chain if not any(failure.is_raised_as(each) for failure in replaced)]
+        errors += [failure.error for failure in repeated]
+        return notes + [note for claim in self._claims for note in claim.forgotten_after(errors)]
+
+    def _unseen_failures(self) -> list[Note]:
+        """Return the stored failures that this replay has ended too early to raise, unless a call has followed them."""
+        stored = self._replay.stored
+        last = max((each.seq for each in (*stored.by_name.values(), *stored.lasting.values())), default=0)
+        return [note for note in self._scope.failures.on_their_way.values() if note.seq > last]
+
+    def _warn_of_failure(self, *, may_repeat_call: bool) -> None:
+        if may_repeat_call:
+            self._replay.notes.warn(
+                "a run has failed with a new error in an `except` block that had done work. A retry repeats the call "
+                "that had led there, so start a new run if that work has replaced the call. If the block only reports "
+                "the error, raise the new one with `from`"
+            )
+        if self._replay.retries and not self._replay.has_made_call:
+            logger.warning(
+                "the retry of run %s has made no call again, since its code has raised the error itself. To repeat a "
+                "failed call, raise your error `from` that call's error. Otherwise, change the code or start a new run",
+                self._run_id,
+            )
