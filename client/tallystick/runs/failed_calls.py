@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from tallystick._model.json import JSON
 from tallystick.errors import TallystickError
 from tallystick.runs import pitfalls
-from tallystick.runs.failures import Failure
+from tallystick.runs.failures import EFFECT_AFTER, Failure
 from tallystick.runs.identity import CHILD, function_in
 from tallystick.runs.notes import FAILURE, WAIT, Note
 from tallystick.runs.retry import mark_final
@@ -27,7 +27,7 @@ async def store_failure(call: Call, error: BaseException) -> None:
     """Remember the error of a call that was really made, before its caller gets that error."""
     replay = call.caller.scope.run.replay
     shown = error if isinstance(error, Exception) else RuntimeError("the step raised CancelledError")
-    value: dict[str, JSON] = {"step": call.label, "error": stored_error(shown)}
+    value: dict[str, JSON] = {"step": call.label, "error": stored_error(shown), **call.cleanups}
     if shown is not error:
         value["is_cancel"] = True
     if call.has_given_up:
@@ -84,6 +84,16 @@ def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
         text = "the run of agent %s ended with its own %s, so its next execution tries its %d failed calls again"
         logger.warning(text, scope.run.agent[1], type(error).__name__, len(forgotten))
     return [note for failure in forgotten for note in failure.notes]
+
+
+def warn_if_cleaned_up(call: Call) -> None:
+    """Check a step that gets another attempt. That attempt finds the results of the inner steps, even undone ones."""
+    if cleanup := call.cleanups.get(EFFECT_AFTER):
+        call.caller.scope.run.replay.notes.warn(
+            f"step {call.label} is tried again, although it has called {cleanup} after its error. If that has undone "
+            "earlier steps, they aren't made again, so check the result. End such a step with GiveUp, or move its "
+            "cleanup into the code that calls it"
+        )
 
 
 def _check_next_attempt(scope: Scope, error: Exception, forgotten: list[Failure]) -> None:

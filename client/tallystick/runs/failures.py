@@ -12,14 +12,23 @@ replaced, so a failure stays if its handler has done work, and a later error has
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick._util.task_cancels import cancels_of
 from tallystick.errors import TallystickError
 from tallystick.runs.notes import Note
+
+EFFECT_AFTER: Final = "cleanup"
+"""The field of a stored failure that names an effect which has followed its error."""
+STEP_AFTER: Final = "step_after"
+"""The same for any step, since nobody can know whether a step without a key is an effect."""
+
+_TASKS_OF_HANDLERS: Final = 1000
+"""A scope remembers this many of the newest tasks that `except` and `finally` blocks have started."""
 
 _ByError: TypeAlias = dict[int, tuple[BaseException | None, int, str]]
 
@@ -54,8 +63,8 @@ class Failures:
 
     def __init__(self) -> None:
         self.has_ended = False
-        self.was_interrupted = False
-        """The time limit of its step has cancelled the code, so the `TimeoutError` is not its own."""
+        self.interruption: TimeoutError | None = None
+        """asyncio's error, if the time limit of its step has cancelled the code. The step then raises another one."""
         self.on_their_way: dict[str, Note] = {}
         """By name, the stored failures that wait for their turn to be raised in this replay."""
         self._raised: list[Failure] = []
@@ -69,6 +78,7 @@ class Failures:
         """The same for the last effect that has finished, with the number of calls that had begun by then."""
         self._last_steps: _ByError = {}
         """The same for the last step that has begun or got its stored outcome, with or without a key."""
+        self._tasks_of_handlers: deque[tuple[BaseException, int]] = deque(maxlen=_TASKS_OF_HANDLERS)
 
     def call_begins(self, label: str, handling: BaseException | None) -> None:
         """Record that the code makes a call."""
@@ -79,12 +89,15 @@ class Failures:
         """Record that a step, a child or a write begins (1), or has failed without an effect (-1)."""
         self._work += change
 
-    def effect_follows(self, handling: BaseException | None) -> None:
-        """Record that an effect has finished, in this scope or in one of its steps."""
-        if handling is None:
+    def effect_ends(self, label: str, handling: BaseException | None, error: BaseException | None) -> None:
+        """Record that an effect has ended, in this scope or in one of its steps."""
+        if error is None and handling is None:
             self._passed = len(self._raised)
-        else:
+        elif error is None and handling is not None:
             self._with_effects.update(self._failures_in(handling))
+        elif handling is None or not isinstance(error, Exception):
+            return
+        self._last_effects[id(handling)] = (handling, self._calls, label)  # A failed cleanup may have happened too.
 
     def is_passed(self, failure: Failure) -> bool:
         """Return whether an effect outside handlers has finished since a failure."""
@@ -94,25 +107,29 @@ class Failures:
         """Record that a step of the program, a child or a write begins, or gets its stored outcome."""
         self._last_steps[id(handling)] = (handling, self._calls, label)
 
-    def effect_ends(self, label: str, handling: BaseException | None) -> None:
-        """Record that an effect has returned its result, or has failed during a cleanup."""
-        self._last_effects[id(handling)] = (handling, self._calls, label)
+    def task_begins(self, handling: BaseException | None) -> None:
+        """Record that the code starts a task or a thread. Any thread may call this."""
+        if handling is not None:
+            self._tasks_of_handlers.append((handling, self._calls))
 
-    def effect_while_handling(self, error: BaseException) -> str:
-        """Return the name of an effect that finished while this error was on its way out, as a saga's does; or ""."""
-        return self._while_handling(error, self._last_effects)
+    def cleanups(self, error: BaseException) -> dict[str, str]:
+        """Name the calls that were made while this error was on its way out, as a saga's are, also in failed steps.
 
-    def step_while_handling(self, error: BaseException) -> str:
-        """Do the same for any step that began then. Nobody can know whether a step without a key is an effect."""
-        return self._while_handling(error, self._last_steps)
-
-    def _while_handling(self, error: BaseException, last: _ByError) -> str:
-        chain = {id(each): each for each in self.chain(error)}
-        # Other tasks and threads don't see which error is being handled, so all that follows its call counts too.
-        since = min(
-            (failure.calls_before for each in chain.values() for failure in self._matching(each)), default=self._calls
-        )
-        return next((label for key, (_, calls, label) in last.items() if key in chain or calls > since), "")
+        The keys are `EFFECT_AFTER` and `STEP_AFTER`. Each is left out if there was no such call.
+        """
+        error = self.interruption or error
+        chain, failures = {id(each) for each in self.chain(error)}, self._failures_in(error)
+        # Other tasks and threads don't see which error is being handled, so all calls count once it is known.
+        known = [calls for handled, calls in self._tasks_of_handlers.copy() if id(handled) in chain]
+        since = min([self._calls, *known, *(failure.calls_before for failure in failures)])
+        notes = [note for failure in self._raised if failure in failures for note in failure.notes]
+        found = {}
+        for kind, last in ((EFFECT_AFTER, self._last_effects), (STEP_AFTER, self._last_steps)):
+            labels = [label for key, (_, calls, label) in last.items() if key in chain or calls > since]
+            labels += [note.value[kind] for note in notes if kind in note.value]
+            if labels:
+                found[kind] = labels[0]
+        return found
 
     def add(self, error: BaseException, notes: list[Note], *, is_waiting: bool) -> None:
         """Record the failure of a call."""
@@ -135,7 +152,7 @@ class Failures:
         """Return the failures to forget if this error ends the execution."""
         if is_own_cancel(error) and not self._matching(error):  # A task has replaced the error of its step.
             error = next((each.error for each in reversed(self._raised) if is_own_cancel(each.error)), error)
-        if not self._raised or self.was_interrupted or (_is_kill(error) and not self._matching(error)):
+        if not self._raised or self.interruption or (_is_kill(error) and not self._matching(error)):
             return []
         if isinstance(error, TallystickError):
             return self._matching(error)

@@ -48,7 +48,7 @@ from tallystick.runs.contestants import (
 from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
-from tallystick.runs.failed_calls import replayed_error, store_failure, to_try_again
+from tallystick.runs.failed_calls import replayed_error, store_failure, to_try_again, warn_if_cleaned_up
 from tallystick.runs.failures import cancels_of_task, is_own_cancel
 from tallystick.runs.former_calls import Values, find_former, find_respelled
 from tallystick.runs.identity import (
@@ -119,6 +119,7 @@ class Call:
         has_raised_cancel: in a plain run, its function has raised `CancelledError` though nobody cancelled it.
         to_forget: the notes of the inner calls whose failure ended its last attempt. They hold until the next attempt
             begins or its own failure is stored, so that a kill before that doesn't give it another attempt.
+        cleanups: the inner calls that have followed the errors of its attempts, as `Failures.cleanups` names them.
     """
 
     caller: Caller
@@ -159,6 +160,7 @@ class Call:
     has_raised_cancel: bool = False
     attempts: int = 0
     to_forget: list[Note] = field(default_factory=list)
+    cleanups: dict[str, str] = field(default_factory=dict)
 
     @property
     def has_outcome(self) -> bool:
@@ -490,12 +492,8 @@ class Replay:
             caller.scope.record_end(call.name)
         if self.stored.by_name and call.label != LIMIT and isinstance(error, Exception | None):
             self.newest_outcomes.add(caller.scope, call.label, call.outcome_seq if call.has_outcome else math.inf)
-        if error is None and self.is_effect(call):
-            for scope in caller.scope.chain:
-                scope.failures.effect_follows(caller.handling)
-        # A cleanup that has failed may have had its effect too.
-        if self.is_effect(call) and (error is None or (isinstance(error, Exception) and caller.handling is not None)):
-            caller.scope.chain[0].failures.effect_ends(call.label, caller.handling)
+        for scope in caller.scope.chain if self.is_effect(call) else ():
+            scope.failures.effect_ends(call.label, caller.handling, error)
         self.after_error(caller.scope).call_ends(call, error)
         if self.control:
             self.control.call_ends(call, error)
@@ -609,6 +607,7 @@ class Replay:
                 if pause_s is None:
                     raise
                 what = error_line(error, self.guard)
+            warn_if_cleaned_up(call)
             await (self.control.pause(call, number, what, pause_s) if self.control else asyncio.sleep(pause_s))
             call.has_paused = True
         raise AssertionError("the last attempt returns or raises")
@@ -699,6 +698,7 @@ class Replay:
             if call.is_limited and self.permits:
                 await self.permits.wait_for_threads()
             call.to_forget = to_try_again(inner, error)
+            call.cleanups |= inner.failures.cleanups(error)
             if not call.label.startswith("graph."):  # A graph continues from its checkpoint, and not from its top.
                 self.after_error(inner).note_calls(call.to_forget)
             raise

@@ -264,10 +264,10 @@ class StepCall:
                         result = self.step.body(*bound.args, **bound.kwargs)
                         result = await result if inspect.isawaitable(result) else result
                     return self._result(result)
-        except TimeoutError:
+        except TimeoutError as error:
             if not limit.expired():
                 raise
-        scope.failures.was_interrupted = True
+            scope.failures.interruption = error
         raise TimeoutError(f"step {self.step.label} took longer than {timeout_s} s; its effect may have happened")
 
     @property

@@ -151,6 +151,8 @@ class RunExecutor(ThreadPoolExecutor):
         task = cancels.new_task(self)
         threads = {} if scope is None or scope.inside else scope.run.threads
         context.run(POOL_TASK.set, task)
+        if scope is not None:
+            scope.failures.task_begins(sys.exception())
 
         def call() -> ResultT:
             threads[task] = threading.get_ident()

@@ -159,10 +159,6 @@ class WorkflowControl:
                 exit_as_error(call.label) if is_parallel else nullcontext(),
             ):
                 result = await function()
-        except Exception as error:
-            if cleanup := scope.failures.step_while_handling(error):  # Only this scope knows when its own calls failed.
-                call.caller.scope.failures.step_runs(cleanup, error)
-            raise
         finally:
             await self._suspension.check_not_held(scope)
         try:

@@ -35,6 +35,7 @@ def hook(loop: asyncio.AbstractEventLoop) -> None:
         scope = CURRENT.get() or (options.get("context") or {}).get(CURRENT.variable)
         if scope is None or not (scope.run.workflow and asyncio.iscoroutine(coro)):
             return plain_task(coro, **options)
+        scope.failures.task_begins(sys.exception())
         task = plain_task(_WithoutExit(coro, TaskNode(scope)), **options)
         if scope.run.loop is loop:
             scope.run.tasks.add(task)
@@ -46,6 +47,8 @@ def hook(loop: asyncio.AbstractEventLoop) -> None:
         return task
 
     def run_in_executor(executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+        if (caller := CURRENT.get()) is not None:
+            caller.failures.task_begins(sys.exception())
         # The job belongs to the step that the code has entered, and not to a graph's task inside that step.
         if (scope := CURRENT.variable.get()) is None or not (scope.inside and scope.run.workflow):
             return plain_job(executor, func, *args)

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from tallystick._model.json import JSON
 from tallystick.runs.dry_runs import is_dry_run
-from tallystick.runs.failures import Failure
+from tallystick.runs.failures import EFFECT_AFTER, STEP_AFTER, Failure
 from tallystick.runs.notes import FAILURE, Note
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Scope
@@ -38,7 +38,7 @@ class Retry:
     async def plan(self, error: BaseException, as_raised: BaseException) -> dict[str, JSON]:
         """Return the fields of a stored error that its retry reads. `as_raised` comes from `Cancellation.as_raised`."""
         failures = self._scope.failures
-        fields: dict[str, JSON] = {"forget": []}
+        fields: dict[str, JSON] = {"forget": [], STEP_AFTER: "", **failures.cleanups(error)}
         if not isinstance(error, GiveUp):
             repeated = failures.that_ended(as_raised, is_strict=self._replay.divergence.is_strict)
             replaced = failures.replaced(error, by_own_errors=True)
@@ -47,9 +47,6 @@ class Retry:
             fields["forget"] = [*self._replay.notes.drop(notes)]
             self._replay.after_error(self._scope).note_calls(notes)
             fields |= await self._children.that_ended(repeated)
-        if effect := failures.effect_while_handling(error):
-            fields["cleanup"] = effect
-        fields["step_after"] = failures.step_while_handling(error)  # Older workers stored nothing, not even "".
         return fields
 
     async def begin(self, failure: Mapping[str, Any], now_unix_ms: Callable[[], Awaitable[int]]) -> None:
@@ -59,10 +56,10 @@ class Retry:
             self._children.unlisted_until_ms = await now_unix_ms()
         if not (seqs := sorted(note.seq for note in notes if note.kind == FAILURE)):
             return
-        if cleanup := failure.get("cleanup"):  # `Agent.run` retries without `RunHandle.retry`.
+        if cleanup := failure.get(EFFECT_AFTER):  # `Agent.run` retries without `RunHandle.retry`.
             text = "run %s is retried, and had called %s after its error. If that undid earlier steps, they stay undone"
             logger.warning(text, self._run_id, cleanup)
-        is_of_older_worker = "step_after" not in failure
+        is_of_older_worker = STEP_AFTER not in failure
         if is_of_older_worker and any(seqs[0] < each.seq < seqs[-1] for each in self._replay.stored.by_name.values()):
             self._replay.notes.warn(
                 "a run that has failed on a worker of an older version repeats several failed calls in its retry. If "
