@@ -99,6 +99,26 @@ def test_output_appears_as_it_is_written_and_a_run_gets_a_message_is_retried_and
     assert (handle.info().retries, handle.status()) == (1, "cancelled")
 
 
+@tallystick.step(name="release_room")
+def release_room(*, effect_key):
+    pass
+
+
+@tallystick.workflow
+def undoes(agent):
+    try:
+        check("no van is free", is_broken=True)
+    finally:
+        release_room()
+
+
+def test_the_dialog_names_a_cleanup_before_the_run_is_retried(tab, client):
+    with pytest.raises(ValueError, match="no van"):
+        client.agent("saga").run(undoes)
+    page = tab.open(agent_path(client.namespace, "saga"))
+    expect(begin(page, "Retry")).to_contain_text("has called release_room after its error")
+
+
 @pytest.mark.long
 def test_the_overview_leads_to_failed_runs_and_names_schedules_and_missing_workers(tab, client):
     client.agent("waits").start("lonely")

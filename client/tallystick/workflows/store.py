@@ -25,6 +25,7 @@ from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Refused, Unavailable
 from tallystick.payloads.payloads import Payloads
+from tallystick.runs.failures import EFFECT_AFTER
 from tallystick.runs.identity import NOTE
 from tallystick.runs.large_results import LargeResults
 from tallystick.runs.notes import DIVERGED
@@ -270,9 +271,7 @@ class WorkflowStore:
         return None
 
     async def retry(self, agent: str, run_id: str, retries: int) -> None:
-        run, cleanup = (await self.get(agent, run_id)).run, None
-        with suppress(Refused):  # A caller may retry a run without being able to read a large error.
-            cleanup = (await self.failure(run)).get("cleanup")
+        cleanup = await self.cleanup_of(agent, run_id)
         await self.queue_again(agent, run_id, retries)
         if cleanup:
             logger.warning(
@@ -282,6 +281,13 @@ class WorkflowStore:
                 agent,
                 cleanup,
             )
+
+    async def cleanup_of(self, agent: str, run_id: str) -> str:
+        """Return the name of an effect that has followed the error of a failed run, or ""."""
+        run = (await self.get(agent, run_id)).run
+        with suppress(Refused):  # A caller may retry a run without being able to read a large error.
+            return str((await self.failure(run)).get(EFFECT_AFTER, ""))
+        return ""
 
     async def queue_again(self, agent: str, run_id: str, retries: int) -> None:
         """Retry a failed run, unless it has been retried more often than this by now."""

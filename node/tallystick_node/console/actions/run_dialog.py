@@ -31,6 +31,11 @@ async def retry(agent: Agent, run_id: str, dialog: ActionDialog) -> str:
     """Queue a failed run again."""
     dialog.title(f"Retry run {run_id} of {name_of(agent)}?")
     text("The run goes to the end of the agent's queue. It keeps the results of its steps, and repeats what failed.")
+    if cleanup := await store_of(dialog.view.client).cleanup_of(agent.name, run_id):
+        text(
+            f"This run has called {formats.line(cleanup)} after its error. If that has undone earlier steps or has "
+            "replaced the failed one, start a new run instead, because a retry continues as if it hadn't happened."
+        ).classes("ts-notice")
     await dialog.ask({"Retry": agent.get_run(run_id).retry})
     return f"Queued run {formats.line(run_id)} again."
 
