@@ -14,10 +14,12 @@ from __future__ import annotations
 import itertools
 import math
 from bisect import bisect
+from collections import ChainMap
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.divergence import NOT_CALLED
 from tallystick.runs.identity import SLEEP, call_digest, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
 from tallystick.runs.skipped_work import READS, SkippedWork, id_of, is_only_counted
@@ -44,6 +46,7 @@ class _Seen(NamedTuple):
     may_be_stale: bool
     is_in_handler: bool
     is_counted_step: bool
+    once_given: str
 
 
 class AfterError:
@@ -63,6 +66,7 @@ class AfterError:
         self._outdated = {each: note.seq for note in reversed(self._listings) for each in note.value["outdated"]}
         self._stale = {each: note.seq for note in reversed(self._listings) for each in note.value["stale"]}
         """Both have the seq of the first note that lists the call, so a result with a higher seq is one of a retry."""
+        self._once_given = ChainMap[str, str](*(note.value.get("once", {}) for note in self._listings))
         self._skipped = SkippedWork(notes, self._listings) if self._listings else None
 
     def note_calls(self, forgotten: Iterable[Note]) -> None:
@@ -86,6 +90,7 @@ class AfterError:
             "outdated": [*outdated],
             "stale": [each.id for each in seen if (each.may_be_stale or each in unclear) and each.id not in outdated],
             "followed": [each.id for each in followed],
+            "once": {each.id: each.once_given for each in seen if each.once_given},
             "gaps": [[start, end] for end, start in gaps.items()],
         }
         self._notes.replace(AFTER_ERROR, self._key(self._retries), {**value})
@@ -115,12 +120,15 @@ class AfterError:
             is_cleanup = is_in_handler and is_only_counted(call) and not is_write
             may_be_repeated = is_read or (is_in_handler and call.label == SLEEP)
             is_counted = call.step is not None and call.step.step.identified_by == ()
-            about = may_be_repeated, is_value or is_cleanup, is_in_handler, is_counted
+            about = may_be_repeated, is_value or is_cleanup, is_in_handler, is_counted, call.once_given
             self._seen.append(_Seen(next(self._clock), id_of(call), *about))
         if self._skipped:
             self._skipped.asked.add(id_of(call))
         if not call.has_outcome:
             return
+        if call.once_given and self._is_skipped_for_once_per(call):
+            self._notes.warn(NOT_CALLED.format(step=call.label, option="once_per"))
+            await self._notes.write()
         if self._listings:  # A handler may well meet its own steps again.
             since = self._stale.get(id_of(call), math.inf) if is_value or not is_in_handler else math.inf
         else:  # Older workers, plain runs and graphs note nothing.
@@ -129,6 +137,10 @@ class AfterError:
         if since < self._newest_result_seq and (self._listings or self._notes.follows_retried_failure(call.stored_seq)):
             self._notes.warn(_STALE.format(call.label))
             await self._notes.write()
+
+    def _is_skipped_for_once_per(self, call: Call) -> bool:
+        has_changed = self._once_given.get(id_of(call), call.once_given) != call.once_given
+        return has_changed and self._notes.follows_retried_failure(call.stored_seq)
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call."""

@@ -41,6 +41,11 @@ BUSY_OTHERS_S: Final = 30.0
 _LEAST_S: Final = 0.02
 """The other tasks get at least this long, since they may have been started together with the new effect."""
 
+NOT_CALLED: Final = (
+    "a retried run hasn't called {step} with its new arguments, because {option} makes that call equal to one that has "
+    "followed the error. This is right if both are one cleanup in `finally`, or only a deploy has changed them. "
+    "Otherwise, make that effect by hand, and add the argument that differs to {option}"
+)
 _MIXED_UP: Final = (
     " in another order or more often than before, and identified_by doesn't distinguish those calls. One of them has "
     "got the stored result of another instead of being made"
@@ -195,12 +200,7 @@ class Divergence:
         await self._stored.with_arguments(call.label, call.digest, call.given)  # This reads its origin.
         follows_error = stored.origin.in_handler or (call.effect and self.follows_failure(stored))
         if follows_error and stored.origin.given not in ("", call.given):
-            self._notes.warn(
-                f"a retried run hasn't called {call.label} with its new arguments, because identified_by makes that "
-                "call equal to one that has followed the error. This is right if both are one cleanup in `finally`, "
-                "or only a deploy has changed them. Otherwise, make that effect by hand, and add the argument that "
-                "differs to identified_by"
-            )
+            self._notes.warn(NOT_CALLED.format(step=call.label, option="identified_by"))
             await self._notes.write()
 
     def _warn_of_mix_up(self, call: Call, stored: StoredCall, problem: str = "") -> None:

@@ -62,7 +62,7 @@ class OnceSteps:
         ):
             pitfalls.object_differs(f"the result of step {step.label}", fields)
         described = Call(caller, step.label, digest_of([name, caller.scope.inside]), name, once_per=step.once_per)
-        stored = self._replay.stored
+        described.once_given, stored = digest, self._replay.stored
         with suppress(Invalid):  # A lambda was no step before it had a name.
             if stored.by_name and (stored.has_label(step.label) or stored.has_label(function_name(step.function))):
                 described.effect = STEP  # The run made those calls before the step had `once_per`.

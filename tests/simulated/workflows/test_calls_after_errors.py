@@ -191,6 +191,38 @@ async def test_a_retry_says_that_its_cleanup_came_before_its_work(cluster, clien
     assert (happened.count("cleanup"), ["cleanup is still to be done" in each for each in info.warnings]) == (1, [True])
 
 
+@tallystick.step(name="tell-once", once_per="topic")
+async def tell_once(topic, text):
+    happened.append(text)
+
+
+@tallystick.workflow(strict=True)
+async def sums_up(agent, has_summary):
+    errors = []
+    for item in ("hotel", "car"):
+        try:
+            await reserve(item)
+            await tell_once(item, "reserved")
+        except ConnectionError as error:
+            errors.append(error)
+    if has_summary:
+        await tell_once("summary", f"{len(errors)} failed")
+    if errors:
+        raise ExceptionGroup("some items are missing", errors)
+
+
+@pytest.mark.parametrize("has_summary", [False, True])
+@simulated()
+async def test_a_retry_warns_if_once_per_keeps_the_summary_of_its_failure(cluster, client, has_summary):
+    mend("car")
+    async with client.worker(sums_up):
+        await has_status(run := await client.agent("a").start(sums_up, has_summary), "failed")
+        assert (await retried(run, "failed")).warnings == ()
+        info = await retried(run, "done", "hotel")
+    assert (happened.count("reserved"), "0 failed" in happened) == (2, False)
+    assert ["hasn't called tell-once with its new arguments" in each for each in info.warnings] == [True] * has_summary
+
+
 # Batches
 
 
