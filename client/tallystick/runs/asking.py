@@ -37,6 +37,11 @@ def is_asked_by_tallystick(question: Question) -> bool:
     return isinstance(text, str) and text.startswith("Did ") and f" happen? step '{ONCE}" in text.replace('"', "'")
 
 
+def asked_key(question_id: str, retries: int) -> str:
+    """Return the key of the note which says that a workflow has stored a question since its last retry."""
+    return digest_of([question_id, retries])
+
+
 class Asking:
     """Asks people for one execution of a run.
 
@@ -74,8 +79,8 @@ class Asking:
 
         async def make(call: Call) -> JSON:
             question = self._question(call.name, value, schema)
-            if own_id is not None:  # It outlives a plain run, but no workflow, where models and loops reuse their ids.
-                question = replace(question, id=own_id, run=question.run if self._token else "")
+            if call.own_id is not None:  # It outlives a plain run, but no workflow, where models and loops reuse ids.
+                question = replace(question, id=call.own_id, run=question.run if self._token else "")
                 if self._token and self._replay.notes.get(ASKED, _OWN_IDS_KEY) is None:
                     self._replay.notes.add(ASKED, _OWN_IDS_KEY, {})  # The wait stores it before the question.
             await self._note_steps(call, question)
@@ -83,8 +88,21 @@ class Asking:
             return await self._replay.keep(call, await self._wait(call, question, left_s))
 
         digest = digest_of([caller.scope.inside, value, schema, *([] if own_id is None else [own_id])])
-        call = Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0, own_id=own_id)
-        return await self._replay.call(call, make)
+        while True:  # Each further round needs a person's decision.
+            call = Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0, own_id=own_id)
+            answer = await self._replay.call(call, make)
+            if not await self._replay.replaced_steps.is_answer_outdated(call, self._asked_seq(call, answer)):
+                return answer
+            digest, own_id = digest_of(["again", call.name]), None
+
+    def _asked_seq(self, call: Call, answer: JSON) -> int:
+        """Return where an earlier execution has asked a question. Return 0 for a no, and for an earlier text."""
+        if not self._token or answer is False or (call.outcome_seq and isinstance(answer, str)):
+            return 0
+        question_id = call.own_id or id_in_workflow(self._token, call.name)
+        keys = (asked_key(question_id, retries) for retries in range(self._replay.retries + 1))
+        notes = (self._replay.notes.get(ASKED, key) for key in keys)
+        return min(filter(None, [call.outcome_seq, *(note.seq for note in notes if note)]), default=0)
 
     async def has_happened(self, call: Call, attempt: str, why: str) -> JSON:
         """Ask whether the effect of a step has happened, once for each attempt whose outcome is unknown."""

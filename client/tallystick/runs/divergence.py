@@ -20,7 +20,16 @@ from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates, repeat_key
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin, Origins
-from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, STEP, call_name, call_parts, stored_label
+from tallystick.runs.identity import (
+    NAMED_STEP,
+    ONCE,
+    OTHERS_STEP,
+    STEP,
+    call_name,
+    call_parts,
+    function_in,
+    stored_label,
+)
 from tallystick.runs.log import RunLog, returning
 from tallystick.runs.lost_tasks import LostTasks
 from tallystick.runs.mix_ups import MixUps
@@ -53,6 +62,10 @@ _MIXED_UP: Final = (
 _DISPLACED: Final = (
     " more often than before, and an earlier call has got a result that was stored for other arguments. If a call was "
     "inserted, it hasn't been made, and this one is the stored call"
+)
+_SHIFTED: Final = (
+    "step {} runs again, and its call of {} has got a result that was stored for other arguments, since such calls are "
+    "only counted. If the step loops over items, check their results, and name the item in identified_by"
 )
 _OTHER_KEY: Final = " for an agent or graph that is run with another key than before"
 _USE_STRICT: Final = (
@@ -192,6 +205,9 @@ class Divergence:
             self._warn_of_mix_up(call, stored, problem)
         elif mixed_up := await self.mix_ups.shown_by(call):
             self._warn_of_mix_up(call, mixed_up)
+        elif stored and await self.mix_ups.has_shifted_in_step(call, stored):
+            if (found := await self._log.find(call.name)) and found.is_completed:
+                self._warn_of_mix_up(call, stored, _SHIFTED.format(function_in(scope.inside), call.label))
         elif stored and self.was_retried and call.given and not call.is_kept and call.caller.handling is None:
             await self._warn_if_of_handler(call, stored)
 

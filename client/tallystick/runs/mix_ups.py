@@ -55,6 +55,13 @@ class MixUps:
             return taken[0]
         return stored if stored and stored.origin.given and self._highest_counts.get(key, 0) > call.count else None
 
+    async def has_shifted_in_step(self, call: Call, stored: StoredCall) -> bool:
+        """A step may read other items when it runs again. Return whether a counted call there has other arguments."""
+        if not (call.caller.scope.inside and call.step and call.step.step.identified_by == ()):
+            return False
+        await self._stored.with_arguments(call.label, call.digest, call.given)  # This reads its origin.
+        return stored.origin.given not in ("", call.given)
+
     async def before(self, call: Call) -> list[StoredCall]:
         """For a new call, return the stored ones that may be its own, though other calls have got their results."""
         return await self._taken_by_others(call) or await self._displaced(call)

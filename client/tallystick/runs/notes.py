@@ -40,6 +40,7 @@ DEFAULTS: Final = "defaults"
 EDIT: Final = "edit"
 COLLECTED: Final = "collected"
 AFTER_ERROR: Final = "followed"
+REPLACED: Final = "replaced"
 _FORGOTTEN: Final = "forgotten"
 _KINDS: Final = {
     NOTE + kind: kind
@@ -66,6 +67,7 @@ _KINDS: Final = {
         EDIT,
         COLLECTED,
         AFTER_ERROR,
+        REPLACED,
         _FORGOTTEN,
     )
 }

@@ -68,6 +68,7 @@ from tallystick.runs.lost_questions import call_with_answers
 from tallystick.runs.newest_outcomes import NewestOutcomes
 from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEYED, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
+from tallystick.runs.replaced_steps import ReplacedSteps
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
@@ -281,6 +282,7 @@ class Replay:
         self.stored: Final = StoredCalls(log)
         self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
         self.newest_outcomes: Final = NewestOutcomes()
+        self.replaced_steps: Final = ReplacedSteps(self)
         self.retries = 0
         self.has_made_call = False
         self._after_errors: WeakKeyDictionary[Scope, AfterError] = WeakKeyDictionary()
@@ -494,6 +496,8 @@ class Replay:
             caller.scope.record_end(call.name)
         if self.stored.by_name and call.label != LIMIT and isinstance(error, Exception | None):
             self.newest_outcomes.add(caller.scope, call.label, call.outcome_seq if call.has_outcome else math.inf)
+        if self.stored.by_name and error is None:
+            self.replaced_steps.call_returns(call)
         for scope in caller.scope.chain if self.is_effect(call) else ():
             scope.failures.effect_ends(call.label, caller.handling, error)
         self.after_error(caller.scope).call_ends(call, error)
@@ -595,6 +599,8 @@ class Replay:
             await self._look_up(call)
             if self.control:
                 await self.control.admit(call)
+        else:
+            await self.replaced_steps.check_effect(call)
         for each in () if call.has_outcome else call.contestants:
             each.set_turn(call.key, math.inf)
 

@@ -235,7 +235,7 @@ class Run:
                 call.identity = f"{digest_of(key_and_count)}/{step.loop_input}"
                 if is_effect:
                     call.effect, call.identified_by, call.tool_input = digest_of(agent), "loop", step.tool_input
-        elif step.identified_by:
+        else:
             call.given = digest_of(step.as_json(step_call.arguments, None))
         if step.name is None:
             call.module, call.twins = module_name(step.function), twin_modules(step.function, step.label)

@@ -41,6 +41,7 @@ class StoredCall:
         step: None if it was first made in this execution.
         lasting, once_per: the label of a step that outlives the run, and the digest of that option if it is known.
         may_be_foreign: it is such a step, and nothing says whether this run or another has made it.
+        can_be_kept: False if a hold is about it, although its result would mean nothing to the held call.
     """
 
     name: str
@@ -50,6 +51,7 @@ class StoredCall:
     lasting: str = ""
     once_per: str = ""
     may_be_foreign: bool = False
+    can_be_kept: bool = True
 
     @property
     def label(self) -> str:
@@ -178,17 +180,19 @@ class StoredCalls:
 
     def may_have_unasked(self, scope: Scope, label: str) -> bool:
         """Return False if the code is surely past all calls of earlier executions with this label. It reads nothing."""
+        return bool(self.with_label(label) if scope.inside else self.oldest_unasked(scope, label))
+
+    def oldest_unasked(self, root: Scope, label: str) -> StoredCall | None:
+        """Return the first call with a label that the run's code hasn't asked for, even if it was made in a step."""
         calls = self.with_label(label)
-        if scope.inside:
-            return bool(calls)
-        while (asked := self._asked[label]) < len(calls) and calls[asked].id in scope.asked:
+        while (asked := self._asked[label]) < len(calls) and calls[asked].id in root.asked:
             self._asked[label] += 1
-        return asked < len(calls)
+        return calls[asked] if asked < len(calls) else None
 
     def may_have_unasked_before(self, scope: Scope, seq: int) -> bool:
         """Return False if the code has asked for all calls that earlier executions began before a seq."""
-        labels = (label for label in self._earlier if self.may_have_unasked(scope.chain[0], label))
-        return any(self._earlier[label][self._asked[label]].seq < seq for label in labels)
+        oldest = (self.oldest_unasked(scope.chain[0], label) for label in self._earlier)
+        return any(each and each.seq < seq for each in oldest)
 
     def with_label(self, label: str) -> list[StoredCall]:
         """Return the calls of earlier executions that have a label, in the order in which they began."""

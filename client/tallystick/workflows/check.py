@@ -26,7 +26,7 @@ from tallystick.runs.candidates import is_of_program, is_unmarked_effect
 from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP
 from tallystick.runs.limit_block import AROUND, entry_digest
 from tallystick.runs.log import AgentLog, StoredStep
-from tallystick.runs.notes import BEGUN
+from tallystick.runs.notes import ASKED, BEGUN
 from tallystick.runs.permits import Permit
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
@@ -242,6 +242,8 @@ class _DryExecution(Execution):
         new_call = await self._new_call(or_wait=bool(repeated) or has_turn_ahead)
         if new_call and has_turn_ahead and not (problem or repeated):
             problem = "a new call comes before a stored turn of an agent, which may get another input"
+        if not (problem or repeated) and await self._replaces_step_before_question():
+            problem = "a changed step comes before its question, whose answer may be about the earlier result"
         return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)
 
     async def _note_hold(self, call: Call, _passed: Sequence[StoredCall], problem: str) -> None:
@@ -382,6 +384,13 @@ class _DryExecution(Execution):
         in_steps = [note for each in outer for note in replay.asked_in.get(each, ())]
         names = sorted({note.value["call"] for note in in_tools + in_steps})
         return [StoredCall(name, digest_of(name)) for name in names if not replay.has_result(name)]
+
+    async def _replaces_step_before_question(self) -> bool:
+        """Return whether the replay has stopped at a changed step, and has yet to reach a question that was asked."""
+        changed = [each.label for each in self._new_calls() if each.step and is_of_program(self._scope, each.label)]
+        passed = [each for label in {*changed} for each in await self._replay.replaced_steps.passed(self._scope, label)]
+        asked_seq = max((note.seq for note in self._replay.notes.of_kind(ASKED)), default=0)
+        return any(each.seq < asked_seq for each in passed)
 
     def _new_calls(self) -> list[Call]:
         return [each for each in self._dry.stopped if not self._replay.stored.get(each.name)]

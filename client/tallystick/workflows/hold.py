@@ -232,6 +232,8 @@ class Hold:
                 f"stored effects. Deploy the earlier code again{or_keep}. With `{command} repeat`, the run is "
                 f"cancelled at that call, which isn't made{raised or reworded}"
             )
+        if not any(each.can_be_kept for each in passed):
+            return f"in its replay {problem}. Deploy the earlier code again, or make the call with `{command} repeat`"
         if not can_keep and not call.label.startswith(CHILD):
             return (
                 f"in its replay {problem}. The stored call can't be kept, since its turn had another key and another "
@@ -269,7 +271,7 @@ class Hold:
     async def _can_keep(self, call: Call, stored: StoredCall) -> bool:
         """An unfinished step passes on its effect key. A plain child has none, so it would repeat its effects."""
         if not stored.label.startswith(CHILD):
-            return not stored.origin.is_of_other_turn(call.identity)
+            return stored.can_be_kept and not stored.origin.is_of_other_turn(call.identity)
         found = await self._run.replay.log.find(stored.name)
         return found is not None and found.is_completed
 

@@ -16,6 +16,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, NotFound
 from tallystick.leases.lease import ClaimedLease
+from tallystick.runs.asking import asked_key
 from tallystick.runs.contestants import Received, record_received, take_turn
 from tallystick.runs.identity import ASK, LIMIT, NOTE, SLEEP, call_name
 from tallystick.runs.limit_block import AROUND
@@ -245,7 +246,7 @@ class Waits:
             notes.add(ASKED, key, {})
 
     def _asked_key(self, question: Question) -> str:
-        return digest_of([question.id, self._stored.retries])
+        return asked_key(question.id, self._stored.retries)
 
     async def _answer(self, wait: Wait, question: Question, timeout_s: float | None, *, suspends: bool) -> JSON:
         notes, key = self._replay.notes, self._asked_key(question)

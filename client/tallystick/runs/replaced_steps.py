@@ -1,0 +1,168 @@
+"""Notice that an answer or an effect has followed a result which the run no longer has.
+
+A stored step is replaced if the code passes over it, and gets another result from a later call of the same function, as
+after a deploy has changed a prompt. What happened between those two calls rests on the earlier result: a person has
+approved another draft, or the run has paid a refund and now chooses a voucher.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.candidates import is_of_program, is_unmarked_effect
+from tallystick.runs.divergence import Decision
+from tallystick.runs.identity import stored_label
+from tallystick.runs.notes import REPLACED
+from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.stored_calls import StoredCall
+
+if TYPE_CHECKING:
+    from tallystick.runs.replay import Call, Control, Replay
+
+
+class _Replacement(NamedTuple):
+    """A stored step, and the call that has taken its place. `seq` is infinite if this execution has made that."""
+
+    old: StoredCall
+    name: str
+    seq: float
+
+    def surrounds(self, seq: float) -> bool:
+        return self.old.seq < seq < self.seq
+
+
+class ReplacedSteps:
+    """The replaced steps in one execution of a workflow. Only the steps that its own code calls count."""
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay, self._stored, self._notes = replay, replay.stored, replay.notes
+        self._results: dict[str, list[tuple[str, float]]] = defaultdict(list)
+        """By label, the names and seqs of the results that the code has got while a stored call was unasked."""
+        self._differs: dict[tuple[str, str], bool] = {}
+        self._is_past_effects = False
+
+    def call_returns(self, call: Call) -> None:
+        """Record that the code gets the result of a call."""
+        scope, seq = call.caller.scope, call.outcome_seq or math.inf
+        if not call.step or call.effect or scope.inside or not self._replay.control:
+            return
+        oldest = self._stored.oldest_unasked(scope, call.label)
+        if oldest and oldest.seq < seq and is_of_program(scope, call.label):
+            results = self._results[call.label]
+            if call.outcome_seq or len(results) < len(self._stored.with_label(call.label)):
+                results.append((call.name, seq))
+
+    async def check_effect(self, call: Call) -> None:
+        """Hold the run or warn, if a new effect passes over one of another kind that has followed a replaced step."""
+        root, candidates = call.caller.scope.chain[0], self._replay.divergence.candidates
+        found: list[_Replacement] = []
+
+        async def passed() -> list[StoredCall]:
+            if self._is_past_effects:
+                return []
+            found[:] = [each for each in await self._find(root) if not self._notes.get(REPLACED, digest_of(each.name))]
+            if not self._differs:
+                return []
+            effects = await candidates.unasked_effects(await candidates.unasked(root), root, with_unmarked=True)
+            self._is_past_effects = not effects
+            if any(each.label == stored_label(call.label) for each in effects):
+                return []  # The code says what identifies these calls, so they are items that come in another order.
+            first_seq = min((each.old.seq for each in found), default=0)
+            last_seq = max((each.seq for each in found), default=0)
+            return sorted((each for each in effects if first_seq < each.seq < last_seq), key=lambda each: each.seq)
+
+        if not (effects := await self._after_other_tasks(passed)):
+            return
+        problem = (
+            f"a changed call of {found[-1].old.label} has returned another result, and it now calls {call.label} "
+            f"without having asked for its stored call of {effects[0].label}. If one effect replaces the other, both "
+            "happen"
+        )
+        decision = await self._decide(call, replace(effects[0], can_be_kept=False), problem)
+        for each in found:
+            self._notes.replace(REPLACED, digest_of(each.name), {}, [decision.hold] if decision else [])
+
+    async def is_answer_outdated(self, call: Call, asked_seq: float) -> bool:
+        """Hold the run or warn, if a step before a question was replaced. Return True to ask that question again."""
+        scope, key = call.caller.scope, digest_of(call.name)
+        if decided := self._notes.get(REPLACED, key):
+            if decided.value["asks_again"]:
+                return True
+            asked_seq = decided.seq
+        if scope.inside or not self._results:
+            return False
+
+        async def replaced() -> list[StoredCall]:
+            with scope.order.looking():
+                steps = [each.old for each in await self._find(scope) if each.surrounds(asked_seq)]
+                return steps if steps and not await self._has_acted_on(call) else []
+
+        async with cast("Control", self._replay.control).calling(scope):
+            with outside_runs():
+                if not (steps := await self._after_other_tasks(replaced)):
+                    return False
+                problem = (
+                    f"it gets the answer to a question that was asked before a changed call of {steps[-1].label} "
+                    "returned another result, so that answer may be about the earlier result"
+                )
+                advice = ". `keep` uses the answer all the same, and `repeat` asks again under a new id"
+                decision = await self._decide(call, StoredCall(call.name, key), problem, advice)
+                asks_again = bool(decision and not decision.keeps)
+                self._notes.replace(REPLACED, key, {"asks_again": asks_again}, [decision.hold] if decision else [])
+                await self._notes.write()
+                return asks_again
+
+    async def _has_acted_on(self, question: Call) -> bool:
+        """Return whether an effect has followed a stored answer. That effect has its own check."""
+        unasked = await self._replay.divergence.candidates.unasked(question.caller.scope)
+        later = (each for each in unasked if each.seq > (question.outcome_seq or math.inf))
+        return any(each.origin.effect or each.lasting or is_unmarked_effect(each) for each in later)
+
+    async def _after_other_tasks(self, find: Callable[[], Awaitable[list[StoredCall]]]) -> list[StoredCall]:
+        if not self._results or self._replay.before_cancel:  # The replay of a cancelled run has its own check.
+            return []
+        return (found := await find()) and await self._replay.divergence.after_other_tasks(found, find)
+
+    async def _decide(self, call: Call, stored: StoredCall, problem: str, advice: str = "") -> Decision | None:
+        decide = self._replay.divergence.decide
+        decision = await decide(call, [stored], problem + advice) if decide else None
+        if decision is None:
+            self._notes.warn(
+                f"a run goes another way in its replay: {problem}. Use a workflow with strict=True to stop it there, "
+                "or say with identified_by which arguments identify the changed step"
+            )
+        return decision
+
+    async def _find(self, scope: Scope) -> list[_Replacement]:
+        """Pair each function's passed calls with its later ones, in their order, and return the pairs that differ."""
+        found = []
+        for label, results in list(self._results.items()):
+            passed = deque(await self.passed(scope, label))
+            for name, seq in results:
+                if not passed:
+                    break
+                if passed[0].seq < seq and await self._has_other_result(old := passed.popleft(), name):
+                    found.append(_Replacement(old, name, seq))
+        return found
+
+    async def passed(self, scope: Scope, label: str) -> list[StoredCall]:
+        """Return the finished calls of a step that the code hasn't asked for, and that unchanged code wouldn't skip."""
+        steps = [
+            each
+            for each in await self._stored.unasked(scope, label)
+            if self._replay.has_result(each.name)
+            and not (each.origin.outer or each.origin.is_skippable or self._notes.follows_retried_failure(each.seq))
+        ]
+        inner = await self._stored.inside_asked_steps(steps, scope)
+        return [each for each in steps if each not in inner]
+
+    async def _has_other_result(self, old: StoredCall, name: str) -> bool:
+        if (pair := (old.name, name)) not in self._differs:
+            first, second = [await self._replay.log.find(each) for each in pair]
+            self._differs[pair] = not (first and second and first.result == second.result)
+        return self._differs[pair]

@@ -1,0 +1,213 @@
+"""An answer or an effect that has followed one result of a step says nothing about another result."""
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.test_deploys import is_held
+
+pytestmark = pytest.mark.slow
+
+
+def prompt():
+    return next((each for each in reversed(happened) if each.endswith("prompt")), "old prompt")
+
+
+def sent():
+    return [each for each in happened if not each.endswith("prompt")]
+
+
+@tallystick.step
+async def write(prompt):
+    return prompt.split()[0]
+
+
+@tallystick.step(identified_by=())
+async def send(text, *, effect_key):
+    happened.append(text)
+
+
+@tallystick.workflow
+async def reviews(agent, question="Send it?", own_id=None, *, waits=False):
+    draft = await write(prompt())
+    if await agent.ask(question.format(draft), id=own_id):
+        if waits:
+            await agent.receive()
+        await send(draft)
+    await agent.sleep(60)
+
+
+async def waiting(client, workflow, *args, **options):
+    await has_status(run := await client.agent("a").start(workflow, *args, **options), "waiting")
+    return run
+
+
+async def answer(client, value=True):
+    async for question in client.questions(follow=True):
+        await client.answer(question, value)
+        break
+
+
+@pytest.mark.parametrize("own_id", [None, "review"])
+@pytest.mark.parametrize("decision", ["keep", "yes", "no", "rollback"])
+@simulated()
+async def test_the_approval_of_one_draft_does_not_send_another(cluster, client, decision, own_id):
+    async with client.worker(reviews, strict=True):
+        run = await waiting(client, reviews, own_id=own_id)
+        assert (await client.check_runs(reviews))[0].is_safe
+        happened.append("new prompt")
+        assert "comes before its question" in (await client.check_runs(reviews))[0].problem
+        await answer(client)
+        assert "may be about the earlier result" in (await is_held(run)).detail
+        await asyncio.sleep(400)
+        assert sent() == []
+        if decision == "rollback":
+            happened.append("old prompt")
+        else:
+            await run.resolve("keep" if decision == "keep" else "repeat")
+        if decision in ("yes", "no"):
+            await answer(client, decision == "yes")
+        await run.result(timeout_s=600)
+    assert (sent(), (await run.info()).warnings) == ({"no": [], "rollback": ["old"]}.get(decision, ["new"]), ())
+
+
+@pytest.mark.parametrize("waits", [True, False])
+@simulated()
+async def test_a_stored_approval_counts_until_an_effect_has_followed_it(cluster, client, waits):
+    async with client.worker(reviews, strict=True):
+        run = await waiting(client, reviews, waits=waits)
+        await answer(client)
+        await asyncio.sleep(30)
+        happened.append("new prompt")
+        await client.agent("a").send("now")
+        await (is_held(run) if waits else run.result(timeout_s=600))
+    assert sent() == ([] if waits else ["old"])
+
+
+@pytest.mark.parametrize(
+    ("changed", "question", "answers", "expected"),
+    [
+        ("old and longer prompt", "Send it?", [True], ["old"]),
+        ("new prompt", "Send it?", [False], []),
+        ("new prompt", "Send {}?", [True, True], ["new"]),
+    ],
+)
+@simulated()
+async def test_an_answer_that_still_fits_holds_nothing(cluster, client, changed, question, answers, expected):
+    async with client.worker(reviews, strict=True):
+        run = await waiting(client, reviews, question, "review")
+        happened.append(changed)
+        for each in answers:
+            await answer(client, each)
+            await asyncio.sleep(30)
+        await run.result(timeout_s=600)
+    assert (sent(), (await run.info()).warnings) == (expected, ())
+
+
+@simulated()
+async def test_a_run_that_is_not_strict_warns_about_such_an_answer(cluster, client):
+    async with client.worker(reviews):
+        run = await waiting(client, reviews)
+        happened.append("new prompt")
+        await answer(client)
+        await run.result(timeout_s=600)
+    assert (sent(), ["about the earlier result" in each for each in (await run.info()).warnings]) == (["new"], [True])
+
+
+# Effects of another kind
+
+
+@tallystick.step(name="give-voucher", once_per="order")
+async def give_voucher(order, *, effect_key):
+    happened.append(f"voucher {order}")
+
+
+@tallystick.workflow(strict=True)
+async def compensates(agent):
+    if await write(prompt()) == "old":
+        if "longer" in prompt():
+            await give_voucher("added")
+        await send("refund")
+    else:
+        await give_voucher(1)
+        await agent.sleep(60)
+        await give_voucher(2)
+    await agent.receive()
+
+
+@pytest.mark.parametrize("repeats", [True, False])
+@simulated()
+async def test_a_run_that_has_paid_a_refund_is_held_before_a_voucher(cluster, client, repeats):
+    async with client.worker(compensates):
+        run = await waiting(client, compensates)
+        happened.append("new prompt")
+        await client.agent("a").send("thanks")
+        assert "If one effect replaces the other" in (await is_held(run)).detail
+        with pytest.raises(tallystick.Refused):
+            await run.resolve("keep")
+        if repeats:
+            await run.resolve("repeat")
+        else:
+            happened.append("old prompt")
+        await run.result(timeout_s=600)
+    assert sent() == ["refund", *["voucher 1", "voucher 2"] * repeats]
+
+
+@simulated()
+async def test_an_effect_can_be_added_after_a_changed_step_with_the_same_result(cluster, client):
+    async with client.worker(compensates):
+        run = await waiting(client, compensates)
+        happened.append("old and longer prompt")
+        await client.agent("a").send("thanks")
+        await run.result(timeout_s=600)
+    assert (sent(), (await run.info()).warnings) == (["refund", "voucher added"], ())
+
+
+# Items that come in another order
+
+
+@tallystick.step(identified_by=())
+async def write_next(name):
+    return name
+
+
+@tallystick.workflow(strict=True)
+async def serves_customers(agent, is_counted):
+    for name in "ab" if prompt() == "old prompt" else "ba":  # A set does this in another process.
+        await (write_next if is_counted else write)(name)
+        await give_voucher(name)
+        await agent.sleep(60, key=name)
+
+
+@pytest.mark.parametrize("is_counted", [True, False])
+@simulated()
+async def test_only_counted_calls_mind_the_order_of_their_items(cluster, client, is_counted):
+    async with client.worker(serves_customers):
+        run = await waiting(client, serves_customers, is_counted)
+        happened.append("new prompt")
+        await run.result(timeout_s=600)
+    assert sent() == ["voucher a", "voucher b"]
+    assert ["stored result of another" in each for each in (await run.info()).warnings] == [True] * is_counted
+
+
+@tallystick.step(attempts=2)
+async def sweep(reads_again):
+    for name in "b" if happened and reads_again else "ab":
+        happened.append(await write_next(name))
+        if len(happened) == 1:
+            raise ConnectionError
+
+
+@tallystick.workflow
+async def sweeps(agent, reads_again):
+    await sweep(reads_again)
+
+
+@pytest.mark.parametrize("reads_again", [True, False])
+@simulated()
+async def test_a_step_warns_if_its_next_attempt_gives_a_counted_call_another_item(cluster, client, reads_again):
+    async with client.worker(sweeps):
+        await has_status(run := await client.agent("a").start(sweeps, reads_again), "done")
+    assert ["stored for other arguments" in each for each in (await run.info()).warnings] == [True] * reads_again
