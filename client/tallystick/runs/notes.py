@@ -152,7 +152,10 @@ class Notes:
 
     def replace(self, kind: str, key: str, value: dict[str, Any], others: Iterable[Note] = ()) -> None:
         """Add a note that withdraws the earlier one with its key, and `others` too."""
-        self.add(kind, key, {**value, "names": self.drop(filter(None, [self.get(kind, key), *others]))})
+        earlier = self.get(kind, key)
+        # If that one is never stored, this one has to withdraw what it would have.
+        inherited = earlier.value.get("names", ()) if earlier and earlier in self._unwritten else ()
+        self.add(kind, key, {**value, "names": [*inherited, *self.drop(filter(None, [earlier, *others]))]})
 
     def warn(self, warning: str, key: str = "") -> None:
         """Give the run a warning, and log it once in this process. The default key is the digest of the text."""
