@@ -525,7 +525,7 @@ class LoopChecks(SubagentLimits):
             execute(lambda _: asyncio.gather(self.say("a"), later()))
 
     @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize("changed", [["new", "buy", "b"], ["b"]])
+    @pytest.mark.parametrize("changed", [["b", "buy"], ["b"]])
     def test_a_loop_that_has_moved_is_refused_before_it_pays(self, changed):
         versions = iter([["buy", "b"], changed])
 
@@ -551,7 +551,8 @@ class LoopChecks(SubagentLimits):
                 await has_status(await client.agent("ann").start(replayed), "waiting")
             assert (await client.check_runs(replayed))[0].is_unchanged
             texts[:] = changed
-            assert "fails with Invalid" in (await client.check_runs(replayed))[0].problem
+            expected = "would be held" if "new" in changed else "fails with Invalid"
+            assert expected in (await client.check_runs(replayed))[0].problem
 
         PROGRAM["body"] = body
         simulate(scenario)
@@ -584,9 +585,9 @@ class LoopChecks(SubagentLimits):
         expected = ["done: hi"] * 3 if changed == "instructions" else ["done: a", "done: b", "done: a"]
         assert execute(body, [True, True], lambda: versions.pop(0)) == expected
 
-    @pytest.mark.parametrize("first", [[("b", None)], [("new", 1), ("a", None)]])
-    def test_loops_keep_their_results_if_a_prompt_changes_or_one_with_a_key_is_inserted(self, first):
-        versions = iter([[("a", None), ("a", None)], [*first, ("a", None)]])
+    @pytest.mark.parametrize("first", [[("b", 2)], [("new", 1), ("a", None)]])
+    def test_loops_keep_their_results_if_one_with_a_key_is_reworded_or_inserted(self, first):
+        versions = iter([[("a", first[-1][1]), ("a", None)], [*first, ("a", None)]])
 
         async def body(_):
             return [await self.say(text, key=key) for text, key in next(versions)]

@@ -1603,6 +1603,7 @@ class Agent:
         Args:
             key: distinguishes this call from others, which are otherwise known by their order. Parallel threads need
                 one each, and so do parallel tasks that use `asyncio.sleep` or `asyncio.to_thread` between their calls.
+                In a loop whose items can change, as they can when a step reads them again, pass the item.
 
         Raises:
             Invalid: such a thread or task has made an equal call at about the same time.

@@ -1,10 +1,11 @@
-"""Notice that a deploy or a retry has given a stored turn of a framework's agent an input that may mean something else.
+"""Notice that a stored turn of a framework's agent has got an input that may mean something else.
 
-A turn is found by its place, so its prompts may change. But if the input changes after a new or changed call, that call
-may have chosen another order or customer, and the turn's stored calls would still be about the earlier one.
+A turn without a key is found by its count, so another prompt may be that of another item. A strict run is held for it.
 
-A call in a child task or a thread counts too, if none of its starter's other tasks was running when the stored turn
-began. Unchanged code has then finished all such calls before the turn.
+A turn with a key may get any input, and every turn may get other instructions. But if these change after a new or
+changed call, that call may have chosen another order or customer, so the run is held too. A call in a child task or a
+thread counts if none of its starter's other tasks was running when the stored turn began. If as many of them are
+running now as then, the calls of those that have ended count.
 
 After `repeat`, the loop is a new turn, and the stored one goes to the first later call that has its input.
 """
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import shlex
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Final, cast
@@ -21,19 +23,26 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.integrations._loop_changes import may_have_handled_error, unasked_steps
 from tallystick.integrations._loop_moves import Displaced, Inputs, Moves
+from tallystick.integrations._loop_series import Series
 from tallystick.runs.candidates import repeat_key
 from tallystick.runs.divergence import Decision
+from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.equal_questions import call_key
-from tallystick.runs.identity import call_digest, call_name, call_parts
-from tallystick.runs.newest_outcomes import tasks_around
-from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT
+from tallystick.runs.identity import LIMIT, call_digest, call_name, call_parts
+from tallystick.runs.newest_outcomes import Subtree, tasks_around
+from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Note
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.execution import execution_of
+from tallystick.workflows.waits import WAITS
 
 NEW_TURN: Final = "answer `repeat`. That begins a new turn, and a later call with the earlier input gets the stored one"
+
+_WITHOUT_KEY: Final = "and no key says that it is the same turn"
+_AFTER_NEW_CALL: Final = "after a call that is new or has changed"
+_REPAIRED: Final = "in a turn that had failed"
 
 
 class LoopInput:
@@ -43,8 +52,9 @@ class LoopInput:
         name: that of its agent.
         place: its kind, its key and its position, as in `_loop_moves.py`.
         tasks: those whose outcomes can reach its input. The first one runs the agent.
-        digest: that of its prompt and context.
+        digests: that of its prompt and context together, and that of its prompt alone.
         check_order: gets a count, a topic and its details, and refuses them if they were stored for another turn.
+        series: has the inputs of its agent's turns, unless it has a key.
 
     Attributes:
         id: that of the loop. The count in this list can change until the loop's first call.
@@ -59,17 +69,19 @@ class LoopInput:
         name: str,
         place: tuple[str, str, int],
         tasks: Sequence[object],
-        digest: str,
+        digests: tuple[str, str],
         check_order: Callable[[int, str, object], None],
+        series: Series | None,
     ) -> None:
         kind, key, self._position = place
         self._scope, self._replay, self._name, self._tasks = scope, scope.run.replay, name, tasks
         self._moves, self._check_order = Moves(scope, kind, key), check_order
         self.id: Final[list[JSON]] = [kind, key, self._moves.count_at(self._position)]
-        self.digest = self._prompt = digest
+        self.digest = self._prompt = digests[0]
+        self._text, self._series, self._first_name = digests[1], series, ""
         self.caveat = ""
         self.details_when_saved: Callable[[], Iterable[object]] | None = None
-        self._offered = [each for each in self._moves.displaced if each.position < self._position]
+        self._offered = [each for each in self._moves.displaced if each.position <= self._position]
         self._around = tasks_around(scope)
         self._topics: dict[str, object] = {}
         self._lock, self._is_checked = asyncio.Lock(), False
@@ -82,8 +94,8 @@ class LoopInput:
 
     @property
     def to_store(self) -> str:
-        """The digest of its input, and for each task around it whether that was alone."""
-        return f"{self.digest}/{''.join(str(int(each.is_alone)) for each in self._around)}"
+        """The digest of its input, and how many children of each task around it were running."""
+        return "/".join([self.digest, *(str(each.others) for each in self._around)])
 
     def add(self, details: object) -> None:
         """Take what else the loop was given, such as instructions. Call this before its first call."""
@@ -102,8 +114,14 @@ class LoopInput:
 
     def note_first_call(self, name: str) -> None:
         """Count the loop as an outcome of its caller, since a framework makes its calls in tasks of its own."""
-        stored = self._replay.stored.get(name)
+        self._first_name, stored = name, self._replay.stored.get(name)
         self._replay.newest_outcomes.add(self._scope, "", stored.seq if stored else math.inf, self._tasks[0])
+
+    def note_failure(self) -> None:
+        """Remember the prompt of a failed turn with a key. A retry with a repaired one would continue the old turn."""
+        notes, key = self._replay.notes, _failed_key(self._first_name)
+        if self.id[1] and self._first_name and self._scope.run.workflow and not notes.get(BEGUN, key):
+            notes.add(BEGUN, key, {"retries": self._replay.retries, "text": self._text})
 
     async def find_turn(self, label: str, place: JSON) -> None:
         """Take a displaced turn that has the loop's input, unless its own fits better. Name the loop's first call."""
@@ -116,10 +134,13 @@ class LoopInput:
             self._match_saved_turn([inputs, *(each.inputs for each in self._offered)])
             if not self._offered:
                 return
-            if found := _best_fit(Inputs(self.digest, self._prompt), inputs, self._offered):
-                mark = self._mark(found.turn)
-                marks = [each for each in self._replay.notes.of_kind(DIVERGED) if each.value.get("passed") == mark]
-                self._moves.insert(self._position, found, marks)
+            is_other = inputs.whole not in ("", self.digest)  # After a rollback, a position gets its own turn back.
+            offered = [each for each in self._offered if is_other or each.position < self._position]
+            found = _best_fit(Inputs(self.digest, self._prompt), inputs, offered)
+            if found and found.position == self._position:
+                self._moves.swap(found, inputs, self._marks(found))
+            elif found:
+                self._moves.insert(self._position, found, self._marks(found))
             self._take_turn()
 
     def _match_saved_turn(self, turns: list[Inputs]) -> None:
@@ -131,13 +152,86 @@ class LoopInput:
             self.digest = next((each for each in digests if each in stored), self.digest)
 
     async def check(self, label: str, place: JSON) -> None:
-        """Hold the run or warn, if the loop's stored first call had another input and now follows a changed call."""
+        """Before the loop's first call, hold the run or warn if it may have another turn than its own."""
         async with self._lock:
-            if not self._is_checked and (turn := self._first_call(label, place)) and self._is_replayed(turn):
+            if not (self._is_checked or self._is_cancelled):
                 with self._calling():
-                    if await self._has_other_input(turn):
-                        await self._diverge(turn, place)
+                    await self._check_turn(label, place)
             self._is_checked = True
+
+    async def _check_turn(self, label: str, place: JSON) -> None:
+        turn, series = self._first_call(label, place), self._series
+        if turn and self._is_replayed(turn) and await self._has_other_input(turn):
+            await self._diverge(turn, place, _AFTER_NEW_CALL)
+        elif turn and self._is_repaired(turn):
+            await self._diverge(turn, place, _REPAIRED)
+        elif series and (series.has_changed(self.count, "prompt") or series.has_changed(self.count, "context")):
+            await self._check_without_key(series, label, place)
+        elif not turn and self.count > 0 and (displaced := self._displaced_effects(label, place)):
+            await self._offer_displaced(displaced, label, place)
+
+    async def _check_without_key(self, series: Series, label: str, place: JSON) -> None:
+        turn = self._replay.stored.get(self._name_at(label, place, self.count))
+        if series.is_reworded or not (turn and await self._has_outcome(turn)):
+            series.renew(self._scope, self.count)
+        elif series.has_changed(self.count, "prompt"):
+            await self._diverge(turn, place, _WITHOUT_KEY)
+        else:  # A context often has values that mean nothing for the turn, such as a token that has been replaced.
+            self._replay.notes.warn(
+                f"a replay gives a stored turn of agent {self._name!r} another context or other dependencies. If they "
+                "stand for another item, that item has got the wrong turn. Give each turn a key that names its item"
+            )
+
+    async def _has_outcome(self, turn: StoredCall) -> bool:
+        """An earlier attempt at the step around the loop may have stored it in this execution."""
+        if self._is_replayed(turn) or not self._scope.inside:
+            return self._is_replayed(turn)
+        found = await self._replay.log.find(turn.name)
+        return found is not None and found.is_completed
+
+    def _is_repaired(self, turn: StoredCall) -> bool:
+        failed = self._replay.notes.get(BEGUN, _failed_key(turn.name))
+        if failed is None or failed.value["retries"] == self._replay.retries:
+            return False
+        if failed.value["text"] == self._text:
+            self._replay.notes.withdraw([failed])
+        return bool(failed.value["text"] != self._text)
+
+    def _displaced_effects(self, label: str, place: JSON) -> dict[StoredCall, Displaced]:
+        """Return the displaced turns that have made effects. Once the code has passed a later wait, none is its own."""
+        waited_seq = self._replay.newest_outcomes.of_labels(self._scope, WAITS - {LIMIT})
+        return {
+            first: each
+            for first, each in self._displaced(label, place).items()
+            if first.seq > waited_seq and any(mark.value.get("is_effect") for mark in self._marks(each))
+        }
+
+    async def _offer_displaced(self, displaced: dict[StoredCall, Displaced], label: str, place: JSON) -> None:
+        name = self._name_at(label, place, self.count)
+        problem = f"it begins a new turn of agent {self._name!r}{_advice_on(displaced)}"
+        call = Call(self._scope.caller(), label, "", name=name, key=digest_of(name))
+        if decision := await self._decide(call, [*displaced], problem):
+            if decision.keeps or decision.is_named:
+                self._withdraw_input()
+                await self._apply(decision, displaced, place)
+            else:
+                self._moves.displace(self._position, Inputs(), decision.hold)
+                self._take_turn()
+            await self._replay.notes.write()
+
+    async def _decide(self, call: Call, passed: list[StoredCall], problem: str) -> Decision | None:
+        """Ask about a new turn. While it is held before its first call, its input mustn't count as a stored one."""
+        decide, note = self._replay.divergence.decide, self._withdraw_input()
+        decision = await decide(call, passed, problem) if decide else None
+        if note:
+            self._replay.notes.add(BEGUN, note.key, note.value)
+        return decision
+
+    def _withdraw_input(self) -> Note | None:
+        notes = self._replay.notes
+        if note := None if self.id[1] else notes.get(BEGUN, digest_of([self._scope.id, self.id[0], self.count])):
+            notes.withdraw([note])
+        return note
 
     async def repeat(self, turn: StoredCall, place: JSON, decision: Decision) -> None:
         """Make the loop a new turn, instead of the one whose first call is stored at this place.
@@ -147,15 +241,19 @@ class LoopInput:
         notes, origin = self._replay.notes, await self._origin_of(turn)
         value = {"new": self._name_at(turn.label, place, self._moves.new_count), "passed": self._mark(self.count)}
         for each in await self._calls_of_turn(origin):
-            notes.add(DIVERGED, each.id if decision.is_named else repeat_key(each), value)
+            key = each.id if decision.is_named else repeat_key(each)
+            notes.add(DIVERGED, key, {**value, "is_effect": bool(each.origin.effect)})
         self._moves.displace(self._position, Inputs() if decision.is_named else _inputs_in(origin), decision.hold)
         self._take_turn()
         await notes.write()
 
+    @property
+    def _is_cancelled(self) -> bool:
+        return bool((execution := execution_of(self._scope)) and execution.cancellation.is_wanted)
+
     def _is_replayed(self, turn: StoredCall) -> bool:
         """Return whether the loop would get the stored outcome of its own first call, and continue from there."""
-        notes, execution = self._replay.notes, execution_of(self._scope)
-        if notes.get(KEPT, turn.id) or (execution and execution.cancellation.is_wanted):
+        if (notes := self._replay.notes).get(KEPT, turn.id):
             return False
         return self._replay.has_result(turn.name) or bool(notes.get(FAILURE, call_key(call_parts(turn.name)[1], 1, 1)))
 
@@ -168,21 +266,21 @@ class LoopInput:
         follows_new_call = replay.newest_outcomes.of_tasks(scope, self._tasks) > since_seq
         if not kept and may_have_handled_error(scope, turn):  # The call that had failed may be in any task.
             follows_new_call = True
-        are_newer = [each.newest_seq > since_seq for each in self._around]
+        has_newer = any(each.newest_seq > since_seq for each in self._around)
         may_have_passed = not kept and replay.stored.may_have_unasked_before(scope, turn.seq)
-        if not (follows_new_call or any(are_newer) or may_have_passed):
+        if not (follows_new_call or has_newer or may_have_passed):
             return False
-        stored, _, were_alone = (await self._origin_of(turn)).turn_input.partition("/")
+        stored, *others = (await self._origin_of(turn)).turn_input.split("/")
         if stored in ("", self.digest) or (kept and kept.value["input"] == self.digest):
             return False
-        follows_new_call |= (True, "1") in zip(are_newer, were_alone, strict=False)
+        follows_new_call |= any(seq > since_seq for seq in map(Subtree.settled_seq, self._around, map(float, others)))
         return follows_new_call or (may_have_passed and await self._has_passed_step(turn))
 
-    async def _diverge(self, turn: StoredCall, place: JSON) -> None:
+    async def _diverge(self, turn: StoredCall, place: JSON, when: str) -> None:
         notes, decide, key = self._replay.notes, self._replay.divergence.decide, _kept_key(turn)
         problem = (
-            f"it gives agent {self._name!r} another input than before, after a call that is new or has changed. The "
-            "agent's stored replies, tool calls and approvals belong to the earlier input"
+            f"it gives agent {self._name!r} another input than before, {when}. The agent's stored replies, "
+            "tool calls and approvals belong to the earlier input"
         )
         advice = f"Unless both inputs mean the same, {NEW_TURN}{self.caveat}"
         inputs = _inputs_in(await self._origin_of(turn))
@@ -190,21 +288,39 @@ class LoopInput:
             advice = f"Both inputs look equal, but the stored turn seems to be that of a later item. {advice}"
         elif inputs.prompt == self._prompt:
             advice = f"Only its history, instructions or settings differ, and not its prompt or context. {advice}"
-        if is_shifted := any(each.position < self._position and each.inputs.whole for each in self._moves.displaced):
-            advice += (
-                ". An earlier `repeat` has displaced a turn that no call has taken. If this call is that turn with a "
-                "changed input, cancel the run, since `keep` would give it the turn after its own"
-            )
+        if when == _WITHOUT_KEY:
+            advice += ". If you have only reworded its prompts, one `keep` covers its later stored turns too"
+        displaced = self._displaced(turn.label, place)
+        if inputs.prompt == self._prompt:
+            displaced = {first: each for first, each in displaced.items() if each.inputs.prompt == self._prompt}
+        advice += _advice_on(displaced) if displaced else ""
         call = Call(self._scope.caller(), turn.label, "", name=turn.name, key=key)
-        if not (decide and (decision := await decide(call, [turn], f"{problem}. {advice}"))):
+        if not (decide and (decision := await decide(call, [turn, *displaced], f"{problem}. {advice}"))):
             notes.warn(f"a run goes another way in its replay: {problem}, and the run uses them", key)
-        elif decision.keeps:
-            notes.replace(BEGUN, key, {"input": self.digest}, [decision.hold])
-            if is_shifted:
-                notes.warn(f"`keep` may have given agent {self._name!r} the turn of a later call, so check its result")
+        else:
+            await self._apply(decision, displaced, place)
+            if self._series and decision.keeps and when == _WITHOUT_KEY:
+                self._series.is_reworded = True
+        if not is_dry_run():
+            await notes.write()
+
+    async def _apply(self, decision: Decision, displaced: dict[StoredCall, Displaced], place: JSON) -> None:
+        if chosen := displaced.get(turn := decision.stored):
+            self._moves.insert(self._position, chosen, self._marks(chosen))
+            self._take_turn()
+        if decision.keeps:
+            settled = [decision.hold, self._replay.notes.get(BEGUN, _failed_key(turn.name))]
+            self._replay.notes.replace(BEGUN, _kept_key(turn), {"input": self.digest}, filter(None, settled))
+            if self._series:
+                self._series.renew(self._scope, self.count)
         else:
             await self.repeat(turn, place, decision)
-        await notes.write()
+
+    def _displaced(self, label: str, place: JSON) -> dict[StoredCall, Displaced]:
+        """Return the turns that earlier calls have displaced and not replaced, by their first calls."""
+        turns = (each for each in self._moves.displaced if each.position < self._position and each.inputs.whole)
+        stored = self._replay.stored
+        return {first: each for each in turns if (first := stored.get(self._name_at(label, place, each.turn)))}
 
     async def _has_passed_step(self, turn: StoredCall) -> bool:
         """Return whether the code has passed over an earlier step, in whatever task that was made."""
@@ -244,7 +360,11 @@ class LoopInput:
 
     async def _origin_of(self, stored: StoredCall) -> Origin:
         with self._scope.order.looking():
-            return await self._replay.origins.at(stored.seq)
+            return await self._replay.origins.at(stored.seq) if stored.seq else stored.origin
+
+    def _marks(self, turn: Displaced) -> list[Note]:
+        mark = self._mark(turn.turn)
+        return [each for each in self._replay.notes.of_kind(DIVERGED) if each.value.get("passed") == mark]
 
     def _mark(self, count: int) -> str:
         """Return the digest by which the notes about the calls of a displaced turn name it."""
@@ -259,6 +379,17 @@ class LoopInput:
 
 def _kept_key(turn: StoredCall) -> str:
     return digest_of(["input", turn.name])
+
+
+def _failed_key(first_call: str) -> str:
+    return digest_of(["failed", first_call])
+
+
+def _advice_on(displaced: Iterable[StoredCall]) -> str:
+    return (
+        ". An earlier `repeat` has displaced a turn that no call has taken. If this call is that turn with a changed "
+        f"input, answer `keep --call {shlex.quote(next(iter(displaced)).short_name)}`"
+    )
 
 
 def _inputs_in(origin: Origin) -> Inputs:

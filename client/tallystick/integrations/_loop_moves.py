@@ -69,6 +69,12 @@ class Moves:
         """Give a position a displaced turn."""
         self._store((position, turn.turn, True), [each for each in self.displaced if each != turn], withdrawn)
 
+    def swap(self, turn: Displaced, inputs: Inputs, withdrawn: Iterable[Note]) -> None:
+        """Give a displaced turn its position back, and displace the turn there, which has these inputs."""
+        left = [each for each in self.displaced if each != turn]
+        other = Displaced(self.count_at(turn.position), turn.position, inputs)
+        self._store((turn.position, turn.turn, False), [*left, other], withdrawn)
+
     def _store(self, move: tuple[int, int, bool], displaced: list[Displaced], withdrawn: Iterable[Note]) -> None:
         moves = [[*each] for each in (*self._moves, move)]
         left = [[each.turn, each.position, *each.inputs] for each in displaced]

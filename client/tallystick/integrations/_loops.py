@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
@@ -16,7 +16,6 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from datetime import date
 from enum import Enum
 from functools import cached_property, partial
-from itertools import count as count_from
 from itertools import islice
 from numbers import Number
 from pathlib import PurePath
@@ -24,7 +23,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, Final, TypeAlias, TypedDict, cast
 from uuid import UUID
-from weakref import WeakKeyDictionary, WeakSet, ref
+from weakref import WeakKeyDictionary, WeakSet
 
 from pydantic import BaseModel
 
@@ -43,13 +42,13 @@ from tallystick.integrations._loop_changes import (
 from tallystick.integrations._loop_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations._loop_ends import LoopEnd, ending_in_order, is_cut_for_good
 from tallystick.integrations._loop_inputs import LoopInput
-from tallystick.integrations._loop_moves import Moves
 from tallystick.integrations._loop_races import check_race, take_count
+from tallystick.integrations._loop_series import Series
 from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.integrations._ported_loops import PortCheck
 from tallystick.integrations._uncounted_calls import note_durable_loop, setting, watching_calls
 from tallystick.runs.candidates import APPROVAL, is_of_program
-from tallystick.runs.contestants import Contestant, contestants_in, contestants_of
+from tallystick.runs.contestants import contestants_in, contestants_of
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS, OWN_COUNTS
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.http_errors import is_rejection
@@ -97,7 +96,7 @@ _TALLIES: Final[ContextVar[tuple[tuple[object, Callable[[Any], None]], ...]]] = 
 """For each tool around the code, its agent's usage, and a function that counts what subagents add to it."""
 SCOPES_WITH_LOOPS: Final[WeakSet[Scope]] = WeakSet()
 _open_loops: Final[set[tuple[Scope, str]]] = set()
-_series: Final[WeakKeyDictionary[Scope, dict[str, _Series]]] = WeakKeyDictionary()
+_series: Final[WeakKeyDictionary[Scope, dict[str, Series]]] = WeakKeyDictionary()
 
 
 class StepOptions(TypedDict, total=False):
@@ -538,61 +537,6 @@ def first_call_name(label: str, place: JSON, inside: str, loop_id: JSON) -> str:
     return call_name(_scope().run.name, label, call_digest(label, inside, {"loop": loop_id, "place": place}), 1)
 
 
-class _Series:
-    """The loops of one agent in a scope that have no key. A note has the digests of what each one was given.
-
-    After a deploy, a replay may give stored loops the same as it gives a new one. The new loop's note lists them as
-    "shared", so that the next replay doesn't take them for that loop.
-    """
-
-    def __init__(self, scope: Scope, name: str) -> None:
-        self._name = name
-        self._tasks: dict[str, ref[object]] = {}
-        self._moves = Moves(scope, name, "")
-        self._stored: dict[int, dict[str, str]] = {}
-        self._unmatched: dict[str, set[int]] = defaultdict(set)
-        self._shared: set[tuple[int, str]] = set()
-        self._changed: dict[str, list[int]] = {}
-        """By a digest, the counts of the stored loops that have got it, until a note lists them."""
-        for counts in (count_from(1), count_from(-1, -1)):
-            while note := scope.run.replay.notes.get(BEGUN, digest_of([scope.id, name, count := next(counts)])):
-                self._stored[count] = note.value["given"]
-                self._shared.update((each, digest) for each, digest in note.value.get("shared", ()))
-                for digest in self._stored[count].values():
-                    self._unmatched[digest].add(count)
-
-    def is_in_other_task(self, task: object, contestants: tuple[Contestant, ...]) -> bool:
-        """Return whether a loop isn't in the task of the first one. One contestant of a race counts as its caller."""
-        tasks = {"": contestants[-1].caller if contestants else task, **{each.race: each.task for each in contestants}}
-        return any(self._tasks.setdefault(race, ref(own))() is not own for race, own in tasks.items())
-
-    def skip(self, first: int, end: int) -> None:
-        """Stop expecting the loops from one position up to another."""
-        for count in map(self._moves.count_at, range(first, end)):
-            for digest in self._stored.get(count, {}).values():
-                self._unmatched[digest].discard(count)
-
-    def has_moved(self, scope: Scope, count: int, topic: str, digest: str) -> bool:
-        """Take one thing that a loop was given, and return whether an earlier execution gave it only to other loops."""
-        is_repeat = count < 0 and count not in self._stored  # It has passed this check before its hold.
-        if self._stored.get(count, {}).get(topic) == digest:
-            self._unmatched[digest].discard(count)
-        elif (count, digest) in self._shared:
-            return False
-        elif not is_repeat and self._unmatched[digest].difference(each.turn for each in self._moves.displaced):
-            return True
-        elif count not in self._stored:
-            notes, key = scope.run.replay.notes, digest_of([scope.id, self._name, count])
-            noted = note.value if (note := notes.get(BEGUN, key)) else {}
-            value: dict[str, Any] = {"given": {**noted.get("given", {}), topic: digest}}
-            if shared := [*noted.get("shared", ()), *([each, digest] for each in self._changed.pop(digest, ()))]:
-                value["shared"] = shared
-            notes.replace(BEGUN, key, value)
-        else:
-            self._changed.setdefault(digest, []).append(count)
-        return False
-
-
 @contextmanager
 def open_loop(
     name: str,
@@ -635,7 +579,11 @@ def open_loop(
             changed = scope.run.replay.divergence.first_new
             since = f" (the replay's first new call was {changed})" if is_of_program(scope, changed) else ""
             advice = "Deploy the earlier code and retry this run. In a workflow with a new name, give"
+            if scope.inside:
+                advice = f"If its step or tool reads a list that can change, read that in a step of its own. {advice}"
             raise refusal(f"in another order than before{since}", advice)
+        if series and count and topic == "prompt":
+            series.add_context(scope, count, digest_of(outlined))
 
     if (overlaps := (scope, digest) in _open_loops) or (scope.asked_done and not key):
         raise refusal("twice at the same time" if overlaps else "after a call of done()")
@@ -648,13 +596,14 @@ def open_loop(
     position, series = take_count(scope, digest, kind, key, contestants), None
     if task and not key:
         known = _series.setdefault(scope, {})
-        series = known[kind] = known.get(kind) or _Series(scope, kind)
+        series = known[kind] = known.get(kind) or Series(scope, kind)
         series.skip(first, position or scope.counts.lowest_free(digest))
         if position and series.is_in_other_task(task, contestants) and not is_in_hook:
             raise refusal("in several tasks")
-    input_digest = digest_of([repr(prompt), repr(outline(context))])
+    input_digest = digest_of([repr(prompt), outlined := repr(outline(context))])
     tasks = [task or asyncio.current_task(), *(each.caller for each in contestants), scope.run.main_task]
-    given = LoopInput(scope, name, (kind, key, position), tasks, input_digest, check_order)
+    digests = input_digest, digest_of(repr(prompt))
+    given = LoopInput(scope, name, (kind, key, position), tasks, digests, check_order, series)
     own_end = LoopEnd(scope)
     end = next((each.end for each in around if each.scope is scope), own_end)  # A guardrail's loop ends with its agent.
     is_subagent = any(each.scope in scope.chain for each in around)
@@ -672,6 +621,8 @@ def open_loop(
             yield loop
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)
+        if isinstance(error, Exception):
+            given.note_failure()
         for warning in loop.unsaved.warnings() if isinstance(error, Exception) and not is_dry_run() else ():
             warn_once(warning)  # The run may go on for a long time, or be a plain one.
         raise

@@ -205,7 +205,7 @@ class Divergence:
             self._warn_of_mix_up(call, stored, problem)
         elif mixed_up := await self.mix_ups.shown_by(call):
             self._warn_of_mix_up(call, mixed_up)
-        elif stored and await self.mix_ups.has_shifted_in_step(call, stored):
+        elif stored and not self.follows_failure(stored) and await self.mix_ups.has_shifted_in_step(call, stored):
             if (found := await self._log.find(call.name)) and found.is_completed:
                 self._warn_of_mix_up(call, stored, _SHIFTED.format(function_in(scope.inside), call.label))
         elif stored and self.was_retried and call.given and not call.is_kept and call.caller.handling is None:

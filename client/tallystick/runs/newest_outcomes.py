@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterable
 from contextvars import ContextVar
 from typing import Final, NamedTuple
@@ -20,11 +21,19 @@ class Subtree(NamedTuple):
 
     Attributes:
         newest_seq: that of the newest outcome that any of them has got in one scope.
-        is_alone: only the task itself is running.
+        ended_seq: the same for only those of its children that have ended.
+        others: how many of its children are running, or infinity while the run has threads.
     """
 
     newest_seq: float = 0
-    is_alone: bool = True
+    ended_seq: float = 0
+    others: float = 0
+
+    def settled_seq(self, others_before: float) -> float:
+        """Leave out the children that may have been running here in an earlier execution, which had so many of them."""
+        if not others_before:
+            return self.newest_seq
+        return self.ended_seq if others_before <= self.others < math.inf else 0
 
 
 class TaskNode:
@@ -34,6 +43,7 @@ class TaskNode:
         self.parent: Final = _NODE.get()
         self.scope: Final = ref(scope)
         self.newest_seqs: WeakKeyDictionary[Scope, float] | None = None
+        self.ended_seqs: dict[str, float] = {}
         self.parent_at_start: Final = self.parent.subtree(scope) if self.parent else Subtree()
         self.running = 0
         """Counts the task itself, and each child that is running or has a running descendant."""
@@ -50,12 +60,16 @@ class TaskNode:
     def subtree(self, scope: Scope) -> Subtree:
         """Describe the task and its descendants as they are now."""
         newest_seq = self.newest_seqs.get(scope, 0) if self.newest_seqs else 0
-        return Subtree(newest_seq, self.running <= 1 and not scope.run.threads)
+        others = math.inf if scope.run.threads else max(0, self.running - 1)
+        return Subtree(newest_seq, self.ended_seqs.get(scope.id, 0), others)
 
     def _count(self, change: int) -> None:
         node: TaskNode | None = self
         while node:
             was_running, node.running = node.running > 0, node.running + change
+            if not node.running and node.parent and node.newest_seqs and (scope := node.scope()):
+                ended = node.parent.ended_seqs
+                ended[scope.id] = max(ended.get(scope.id, 0), node.newest_seqs.get(scope, 0))
             node = None if was_running == (node.running > 0) else node.parent
 
 
@@ -77,12 +91,14 @@ class NewestOutcomes:
     def __init__(self) -> None:
         self._by_task: WeakKeyDictionary[object, dict[str, float]] = WeakKeyDictionary()
         self._by_label: dict[str, float] = {}
+        self._by_scope: dict[tuple[str, str], float] = {}
 
     def add(self, scope: Scope, label: str, seq: float, task: object = None) -> None:
         """Record that the code in a scope has got an outcome. The task is the current one by default."""
         seqs = self._by_task.setdefault(task or asyncio.current_task(), {})
         seqs[scope.id] = max(seqs.get(scope.id, 0), seq)
         self._by_label[label] = max(self._by_label.get(label, 0), seq)
+        self._by_scope[scope.id, label] = max(self.of_labels(scope, [label]), seq)
         node = _NODE.get()
         while node and node.subtree(scope).newest_seq < seq:
             node.newest_seqs = node.newest_seqs or WeakKeyDictionary()
@@ -92,6 +108,10 @@ class NewestOutcomes:
     def of_tasks(self, scope: Scope, tasks: Iterable[object]) -> float:
         """Return the seq of the newest outcome that one of these tasks has got in a scope, or 0."""
         return max((self._by_task.get(task, {}).get(scope.id, 0) for task in tasks if task), default=0)
+
+    def of_labels(self, scope: Scope, labels: Iterable[str]) -> float:
+        """Do the same for the calls with these labels."""
+        return max(self._by_scope.get((scope.id, label), 0) for label in labels)
 
     def has_later_call(self, stored: StoredCall) -> bool:
         """Return whether the code has got the outcome of a later call of the same function."""

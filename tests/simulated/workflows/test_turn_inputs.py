@@ -21,11 +21,11 @@ from tests.simulated.workflows.test_deploys import (
 pytestmark = pytest.mark.slow
 
 
-async def turn(text, name="bot", details=None):
+async def turn(text, name="bot", details=None, key=None):
     async def reply():
         return f"about {text}"
 
-    with open_loop(name, prompt=text, task=asyncio.current_task()) as loop:
+    with open_loop(name, key, prompt=text, task=asyncio.current_task()) as loop:
         loop.check_order(details)
         return await asyncio.create_task(loop.call(f"model/{name}", 1, reply, ONE_ATTEMPT))
 
@@ -184,7 +184,7 @@ async def test_another_run_warns(cluster, client):
 
 
 async def reworded(_agent):
-    return await turn(f"{code.prompt}: {await think('order')}")
+    return await turn(f"{code.prompt}: {await think('order')}", key="ann")
 
 
 async def same_result(_agent):
@@ -192,7 +192,7 @@ async def same_result(_agent):
 
 
 async def before_step(_agent):
-    reply = await turn(code.prompt)
+    reply = await turn(code.prompt, key="ann")
     await think(code.prompt)
     return reply
 
@@ -204,7 +204,7 @@ async def beside_slow_task(_agent):
 
     async def quick():
         await asyncio.sleep(0.1)
-        return await turn(code.prompt)
+        return await turn(code.prompt, key="ann")
 
     return (await asyncio.gather(slow(), quick()))[1]
 
@@ -218,7 +218,7 @@ async def beside_own_task(_agent):
     """In a replay, the child ends before the turn begins."""
     child = asyncio.create_task(take_long())
     await asyncio.sleep(1)
-    return (await asyncio.gather(turn(code.prompt), child))[0]
+    return (await asyncio.gather(turn(code.prompt, key="ann"), child))[0]
 
 
 async def beside_orphaned_task(_agent):
@@ -227,7 +227,7 @@ async def beside_orphaned_task(_agent):
 
     [grandchild] = await asyncio.create_task(start())
     await asyncio.sleep(1)
-    reply = await turn(code.prompt)
+    reply = await turn(code.prompt, key="ann")
     await grandchild
     return reply
 
@@ -235,7 +235,7 @@ async def beside_orphaned_task(_agent):
 async def before_later_sibling(_agent):
     async def slow_turn():
         await asyncio.sleep(1)
-        return await turn(code.prompt)
+        return await turn(code.prompt, key="ann")
 
     return (await asyncio.gather(slow_turn(), take_long()))[0]
 
@@ -435,3 +435,40 @@ async def test_a_later_call_with_only_the_prompt_of_the_stored_turn_is_held(clus
         assert "not its prompt or context" in held.detail
         await run.resolve("keep", hold=held.hold)
         assert await run.result(timeout_s=60) == ["about first", "about second"]
+
+
+@simulated()
+async def test_an_inserted_turn_is_reported_in_a_run_that_is_not_strict(cluster, client):
+    async def body(_agent):
+        return await paying_turn("A" if code.prompt == "old" else f"A {await turn('summarize')}")
+
+    run = await before_deploy(client, body)
+    assert not (await client.check_runs(deployed))[0].is_safe
+    async with client.worker(deployed):
+        await run.result(timeout_s=60)
+    assert any("no key says" in each for each in (await run.info()).warnings)
+
+
+@simulated()
+async def test_a_turn_without_a_key_warns_about_another_context(cluster, client):
+    run = await before_deploy(client, lambda _: paying_turn(code.prompt, "context"))
+    async with client.worker(deployed, strict=True):
+        assert await run.result(timeout_s=60) == "old"
+    assert ["another context" in each for each in (await run.info()).warnings] == [True]
+
+
+@simulated()
+async def test_a_chat_with_an_inserted_turn_is_held_before_it_pays_for_an_earlier_message(cluster, client):
+    async def body(agent):
+        for order in "ABC":
+            await agent.sleep(5)
+            await paying_turn(order if code.prompt == "old" else f"{order} {await turn(f'summarize {order}')}")
+
+    code.body = body
+    async with client.worker(deployed, strict=True):
+        run = await client.agent("a").start(deployed)
+        await cluster.sleep(60)
+        code.prompt = "new"
+        await client.agent("a").send("go on")
+        assert "no key says" in (await is_held(run)).detail
+    assert len(bank) == 3

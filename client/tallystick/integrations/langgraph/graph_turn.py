@@ -159,7 +159,8 @@ async def run_graph(
         graph: It has no checkpointer, or a `TallystickSaver`.
         input, config, context: As for `graph.ainvoke`. The default `thread_id` is the agent's name. As the subagent
             of another framework, the graph gets a new thread below that name for each call, with or without a key.
-        key: Distinguishes calls in several tasks. With a key, the default `thread_id` is `AGENT/KEY`.
+        key: Identifies the turn, so that a deploy may reword its input. Calls in several tasks each need one. With a
+            key, the default `thread_id` is `AGENT/KEY`.
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
             Its `limit` counts only the calls of LangChain's models. A node that calls a provider's SDK has to do so
             in a step with the same limit.

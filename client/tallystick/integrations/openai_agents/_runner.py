@@ -68,7 +68,7 @@ async def run_agent(
             return (await run_agent(bot, text, session=sessions.session(agent.name))).final_output
 
     Args:
-        key: Distinguishes calls for one agent in several tasks.
+        key: Identifies the turn, so that a deploy may reword its prompt. Calls in several tasks each need one.
         model_calls: The options of `tallystick.step` for the retries, the timeout and the limit of a model call.
         tool_calls: The same for a tool call, which gets one attempt by default.
         price: The dollars for a million `input_tokens` and `output_tokens`, as a dict. You can also pass a function

@@ -1,0 +1,253 @@
+"""A deploy or a retry gives a stored turn to another call, or only rewords its prompt."""
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tests.integrations.durable_scenario import SCRIPTS, simulate, world
+from tests.integrations.inserted_turns import approve_all
+from tests.integrations.loop_checks import PROGRAM, replayed
+from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.test_deploys import code, is_held, think
+from tests.simulated.workflows.test_turn_inputs import look_up
+
+HOLD_S = 20
+
+
+def paid():
+    return "".join(chr(abs(each)) for each in world.bank.values())
+
+
+def worded(text):
+    return text if code.prompt == "old" else text.lower()
+
+
+async def deploy_during(client, body, status="waiting"):
+    PROGRAM["body"] = body
+    await has_status(run := await client.agent("ann").start(replayed), status)
+    code.prompt, code.missing, world.is_down = "new", "", False
+    return run
+
+
+async def decide(run, decision, call=None):
+    await run.resolve(decision, call=call, hold=(await is_held(run)).hold)
+    await asyncio.sleep(40)
+
+
+async def keep_displaced(run):
+    await decide(run, "keep", (await is_held(run)).detail.partition("`keep --call ")[2].partition("`")[0])
+
+
+def with_worker(scenario):
+    async def working(cluster, client):
+        async with client.worker(replayed):
+            await scenario(cluster, client)
+
+    simulate(working)
+
+
+@pytest.mark.slow
+class ShiftedTurns:
+    """A letter in either case pays the code of its capital. A subclass has `conversation` and `say`."""
+
+    stores_before_reply = True
+
+    @pytest.fixture(autouse=True)
+    def _letters(self, monkeypatch):
+        code.prompt, code.missing = "old", ""
+        monkeypatch.setattr("tallystick.workflows.hold.HOLD_S", HOLD_S)
+        for text in "ABCabcRr":
+            monkeypatch.setitem(SCRIPTS, text, [[("refund" if text in "Rr" else "pay", ord(text.upper()))]])
+
+    async def prompts(self, client):
+        return [each.text for each in await self.conversation(client, "ann") if each.role == "user"]
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("way_out", ["decide", "roll back"])
+    @pytest.mark.parametrize("status", ["waiting", "failed"])
+    def test_an_inserted_turn_that_changes_the_next_prompt_is_held(self, status, way_out):
+        async def body(agent):
+            if code.prompt == "new":
+                await self.say(agent, "C")
+            await self.say(agent, worded("A"))
+            await look_up("X") if status == "failed" else await agent.receive()
+
+        async def scenario(cluster, client):
+            code.missing = "X"
+            run = await deploy_during(client, body, status)
+            if status == "waiting":
+                [check] = await client.check_runs(replayed)
+                assert "would be held" in check.problem, check
+            await (run.retry() if status == "failed" else client.agent("ann").send("go on"))
+            hold = (await is_held(run)).hold
+            await cluster.sleep(HOLD_S + 10)
+            assert ((await is_held(run)).hold, paid()) == (hold, "A")
+            if way_out == "decide":
+                await decide(run, "repeat")
+                await keep_displaced(run)
+            else:
+                code.prompt = "old"
+            await run.result(timeout_s=HOLD_S + 60)
+            assert (paid(), (await run.info()).warnings) == ("AC" if way_out == "decide" else "A", ())
+
+        with_worker(scenario)
+
+    def test_an_item_does_not_get_the_turn_and_the_approval_of_a_skipped_one(self):
+        async def body(agent):
+            return [await self.say(agent, text) for text in ("RB" if code.prompt == "old" else "B")]
+
+        async def scenario(cluster, client):
+            run = await deploy_during(client, body)
+            await approve_all(cluster, client)
+            await decide(run, "repeat")
+            assert (await run.result(timeout_s=60), paid()) == (["done: B"], "B")
+
+        with_worker(scenario)
+
+    def test_the_next_attempt_at_a_step_does_not_give_an_item_the_turn_of_a_finished_one(self):
+        answers = {}
+
+        @tallystick.step(name="sweep")
+        async def sweep():
+            for text in [each for each in "AB" if each not in answers]:
+                answers[text] = await self.say(tallystick.current_run().agent, text)
+                if text == "A":
+                    raise ConnectionError
+
+        async def scenario(_cluster, client):
+            await decide(run := await deploy_during(client, lambda _: sweep()), "repeat")
+            await run.result(timeout_s=60)
+            assert (answers, paid()) == ({"A": "done: A", "B": "done: B"}, "AB")
+
+        with_worker(scenario)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("has_keys", [False, True])
+    def test_a_reworded_chat_needs_keys_or_one_decision(self, has_keys):
+        async def body(agent):
+            for text in "ABC":
+                await self.say(agent, worded(text), text if has_keys else None)
+                await agent.receive()
+
+        async def scenario(cluster, client):
+            await client.agent("ann").send("go on")
+            run = await deploy_during(client, body)
+            await client.agent("ann").send("go on")
+            await (cluster.sleep(40) if has_keys else decide(run, "keep"))
+            await client.agent("ann").send("go on")
+            await run.result(timeout_s=60)
+            assert (paid(), (await run.info()).warnings) == ("ABC", ())
+
+        with_worker(scenario)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("text", ["fail", "R"])
+    def test_a_turn_before_an_unfinished_one_saves_nothing_before_a_rollback(self, text):
+        async def body(agent):
+            if code.prompt == "new":
+                await self.say(agent, "B")
+            await self.say(agent, text)
+
+        async def scenario(cluster, client):
+            run = await deploy_during(client, body, "failed" if text == "fail" else "waiting")
+            await (run.retry() if text == "fail" else approve_all(cluster, client))
+            await is_held(run)
+            code.prompt = "old"
+            await run.result(timeout_s=HOLD_S + 60)
+            assert (await self.prompts(client), len(world.bank), (await run.info()).warnings) == ([text], 1, ())
+
+        with_worker(scenario)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("decision", ["repeat", "keep"])
+    @pytest.mark.parametrize("key", ["turn", None])
+    def test_a_retry_with_another_prompt_is_held(self, decision, key):
+        async def body(agent):
+            await self.say(agent, "fail" if code.prompt == "old" else "B", key)
+
+        async def scenario(_cluster, client):
+            await (run := await deploy_during(client, body, "failed")).retry()
+            await decide(run, decision)
+            await run.result(timeout_s=60)
+            assert [*world.bank.values()] == ([2] if decision == "keep" else [2, ord("B")])
+
+        with_worker(scenario)
+
+    def test_a_retry_with_a_repaired_prompt_uses_that_prompt(self):
+        async def body(agent):
+            await self.say(agent, "400" if code.prompt == "old" else "B")
+
+        async def scenario(_cluster, client):
+            await (run := await deploy_during(client, body, "failed")).retry()
+            if self.stores_before_reply:
+                await decide(run, "repeat")
+            await run.result(timeout_s=60)
+            assert (paid(), (await run.info()).warnings) == ("B", ())
+
+        with_worker(scenario)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("texts", ["AB", "A"])
+    def test_a_call_with_a_changed_input_can_keep_a_displaced_turn(self, texts):
+        async def body(agent):
+            if code.prompt == "new":
+                await self.say(agent, await think("C"))
+            for text in texts:
+                await self.say(agent, worded(text))
+            await agent.receive()
+
+        async def scenario(_cluster, client):
+            run = await deploy_during(client, body)
+            await client.agent("ann").send("go on")
+            await decide(run, "repeat")
+            await keep_displaced(run)
+            for _ in texts[1:]:
+                await decide(run, "keep")
+            await run.result(timeout_s=60)
+            assert (paid(), await self.prompts(client)) == (f"{texts}C", [*texts, "C"])
+            assert not (await run.info()).warnings
+
+        with_worker(scenario)
+
+    def test_a_rollback_after_repeat_gets_the_earlier_turn(self):
+        async def body(agent):
+            answer = await self.say(agent, await think("A" if code.prompt == "old" else "B"))
+            for _ in range(2):
+                await agent.receive()
+            return answer
+
+        async def scenario(_cluster, client):
+            run = await deploy_during(client, body)
+            await client.agent("ann").send("go on")
+            await decide(run, "repeat")
+            code.prompt = "old"
+            await client.agent("ann").send("go on")
+            assert await run.result(timeout_s=60) == "done: A"
+            assert (paid(), await self.prompts(client)) == ("AB", ["A", "B"])
+            assert "without asking for its stored call" in (await run.info()).warnings[0]
+
+        with_worker(scenario)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("adds_step", [True, False])
+    def test_a_heartbeat_hides_no_step_in_a_child_task(self, adds_step):
+        async def beat(agent):
+            while True:
+                await agent.sleep(30, key="beat")
+
+        async def body(agent):
+            heartbeat = asyncio.create_task(beat(agent))
+            await think("first")
+            if adds_step and code.prompt == "new":
+                await asyncio.gather(think("added"))
+            await self.say(agent, worded("A"), "turn")
+            await agent.receive()
+            heartbeat.cancel()
+
+        async def scenario(_cluster, client):
+            run = await deploy_during(client, body)
+            await client.agent("ann").send("go on")
+            await (is_held(run) if adds_step else run.result(timeout_s=60))
+
+        with_worker(scenario)
