@@ -24,9 +24,9 @@ from tallystick.contexts.registry import Contexts
 from tallystick.contexts.run_replica import BACKUP_PAUSE_S, Draft, RunReplica
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Undecided
+from tallystick.runs.call import Call
 from tallystick.runs.notes import EDIT, Note, Notes
 from tallystick.runs.pitfalls import differing, warn_once
-from tallystick.runs.replay import Call
 from tallystick.runs.retry import is_ordinary, mark_ordinary, refused_by_older_nodes
 from tallystick.runs.run import on_loop
 from tallystick.runs.scope import CURRENT, Scope

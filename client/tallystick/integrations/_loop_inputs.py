@@ -24,6 +24,7 @@ from tallystick._model.json import JSON
 from tallystick.integrations._loop_changes import may_have_handled_error, unasked_steps
 from tallystick.integrations._loop_moves import Displaced, Inputs, Moves
 from tallystick.integrations._loop_series import Series
+from tallystick.runs.call import Call
 from tallystick.runs.candidates import repeat_key
 from tallystick.runs.divergence import Decision
 from tallystick.runs.dry_runs import is_dry_run
@@ -32,7 +33,6 @@ from tallystick.runs.equal_questions import call_key
 from tallystick.runs.identity import LIMIT, call_digest, call_name, call_parts
 from tallystick.runs.newest_outcomes import Subtree, tasks_around
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Note
-from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.execution import execution_of

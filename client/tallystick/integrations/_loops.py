@@ -47,6 +47,7 @@ from tallystick.integrations._loop_series import Series
 from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.integrations._ported_loops import PortCheck
 from tallystick.integrations._uncounted_calls import note_durable_loop, setting, watching_calls
+from tallystick.runs.call import Call
 from tallystick.runs.candidates import APPROVAL, is_of_program
 from tallystick.runs.contestants import contestants_in, contestants_of
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS, OWN_COUNTS
@@ -56,7 +57,6 @@ from tallystick.runs.identity import call_digest, call_name, call_parts
 from tallystick.runs.notes import BEGUN, DIVERGED, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
-from tallystick.runs.replay import Call
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import step_function

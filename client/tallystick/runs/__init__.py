@@ -19,7 +19,7 @@ Read `replay.py` first: it has the path that every call takes. The other modules
     its attempts    retry, http_errors
     a run           lifecycle (begins and ends it), scope, current, threads, spare_threads, lease, pause,
                     pitfalls, unsaved_turns and dry_runs (warnings)
-    its calls       run (steps and recorded calls), once_per, asking, questions, child_runs, races, contestants
+    its calls       call, run (steps and recorded calls), once_per, asking, questions, child_runs, races, contestants
     continuing it   identity (stored names), equal_calls, equal_questions, notes, recorded_arguments
     after an error  failed_calls, stored_errors, failures (which ones are tried again), after_error, skipped_work
     changed code    stored_calls, lasting, former_calls, divergence, candidates, mix_ups, replaced_steps

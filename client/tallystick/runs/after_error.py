@@ -16,16 +16,14 @@ import math
 from bisect import bisect
 from collections import ChainMap
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.call import Call
 from tallystick.runs.divergence import NOT_CALLED
 from tallystick.runs.identity import SLEEP, call_digest, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
 from tallystick.runs.skipped_work import READS, SkippedWork, id_of, is_only_counted
-
-if TYPE_CHECKING:
-    from tallystick.runs.replay import Call
 
 _NOW_WITHOUT_KEY: Final = call_digest("agent.now", "", "")
 """It is never made again, since a new time would change the arguments of every cleanup that takes it."""

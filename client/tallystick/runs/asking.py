@@ -10,12 +10,13 @@ from typing import Final, TypeAlias
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.question_names import id_in_workflow, is_hold
+from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import ASK, ONCE, call_name
 from tallystick.runs.log import returning
 from tallystick.runs.notes import ASKED, WAIT
 from tallystick.runs.questions import Question, Questions
-from tallystick.runs.replay import Call, Replay
+from tallystick.runs.replay import Replay
 from tallystick.runs.scope import Caller
 from tallystick.runs.tool_questions import unshared_id
 

@@ -13,9 +13,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import deque
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import (
     ASK,
@@ -37,9 +38,6 @@ from tallystick.runs.notes import CHILD_BEGUN, DIVERGED, KEPT, PASSED, Notes
 from tallystick.runs.scope import Caller, Scope
 from tallystick.runs.step_function import EFFECTS
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
-
-if TYPE_CHECKING:
-    from tallystick.runs.replay import Call
 
 CANDIDATES: Final = 100
 """Maximum number of stored calls among which a person can choose for a held run. They are the oldest ones."""

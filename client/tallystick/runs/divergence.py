@@ -12,11 +12,12 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
+from tallystick.runs.call import Call
 from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates, repeat_key
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin, Origins
@@ -37,9 +38,6 @@ from tallystick.runs.notes import DIVERGED, KEPT, PASSED, Note, Notes
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 from tallystick.runs.threads import POOL_TASK
-
-if TYPE_CHECKING:
-    from tallystick.runs.replay import Call
 
 OTHERS_S: Final = 1.0
 """A new effect waits until the run's other tasks have asked for no stored call for this long, if one is left."""
@@ -109,7 +107,6 @@ class Divergence:
         kept: by the name of a stored call, the note by which another call of this execution has kept it.
         mixed_up: the stored calls whose results may have gone to other calls.
         interrupted: for each turn of a graph, the scopes of the tasks that run again after their interrupts.
-        was_retried: the run has failed before.
         lost_tasks: those that someone else has taken before this retry.
         is_strict: the run belongs to a strict workflow or worker.
         is_busy: returns whether other tasks are known to be on their way to further calls.
@@ -123,7 +120,7 @@ class Divergence:
         self.is_busy: Callable[[], bool] = lambda: False
         self.decide: Callable[[Call, Sequence[StoredCall], str], Awaitable[Decision | None]] | None = None
         self._agent, self._stored, self._notes, self._log = agent, stored, notes, log
-        self.was_retried = self.is_strict = False
+        self.is_strict = False
         self.lost_tasks: Final = LostTasks(stored, notes)
         self.mix_ups: Final = MixUps(stored, origins)
         self.candidates: Final = Candidates(stored, origins, self.mix_ups, notes, log)
@@ -208,7 +205,7 @@ class Divergence:
         elif stored and not self.follows_failure(stored) and await self.mix_ups.has_shifted_in_step(call, stored):
             if (found := await self._log.find(call.name)) and found.is_completed:
                 self._warn_of_mix_up(call, stored, _SHIFTED.format(function_in(scope.inside), call.label))
-        elif stored and self.was_retried and call.given and not call.is_kept and call.caller.handling is None:
+        elif stored and scope.run.replay.retries and call.given and not call.is_kept and call.caller.handling is None:
             await self._warn_if_of_handler(call, stored)
 
     async def _warn_if_of_handler(self, call: Call, stored: StoredCall) -> None:
@@ -323,7 +320,7 @@ class Divergence:
 
     async def _only_tries_again(self, scope: Scope, *, has_origins: bool) -> bool:
         """Return whether the run or a step is tried again, and has passed over no call outside handlers so far."""
-        if not (self.was_retried or any(each.attempt > 1 for each in scope.chain)):
+        if not (scope.run.replay.retries or any(each.attempt > 1 for each in scope.chain)):
             return False
         unasked = [each for each in await self.candidates.unasked(scope) if not self.candidates.was_in_handler(each)]
         passed = {each for each in unasked if each.seq <= self._stored.asked_seq}

@@ -5,20 +5,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from tallystick._model.json import JSON
 from tallystick.errors import TallystickError
 from tallystick.runs import pitfalls
+from tallystick.runs.call import Call
 from tallystick.runs.failures import EFFECT_AFTER, Failure
 from tallystick.runs.identity import CHILD, function_in
 from tallystick.runs.notes import FAILURE, WAIT, Note
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
-
-if TYPE_CHECKING:
-    from tallystick.runs.replay import Call
 
 logger = logging.getLogger(__name__)
 

@@ -17,18 +17,16 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from contextlib import closing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from tallystick._model.conversion import argument_json
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
+from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origins
 from tallystick.runs.identity import CHILD, call_digest, call_name, call_parts, class_mark
 from tallystick.runs.step_function import StepCall
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
-
-if TYPE_CHECKING:
-    from tallystick.runs.replay import Call
 
 FORMER_CALLS: Final = 4096
 """Maximum number of combinations of optional parameters and fields that a replay leaves out to find a stored call."""

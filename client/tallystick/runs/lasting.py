@@ -10,18 +10,16 @@ import struct
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, aclosing, contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import NAMED_STEP, ONCE, STEP, function_in, once_values
 from tallystick.runs.log import AgentLog, EarlierStep
 from tallystick.runs.steps import INPUT_DIGEST
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.v1 import step_pb2
-
-if TYPE_CHECKING:
-    from tallystick.runs.replay import Call
 
 LASTING_STEPS: Final = 10_000
 """A continued run looks for its calls with `once_per` and of `agent.step` among this many of the agent's newest."""

@@ -12,7 +12,8 @@ from tallystick.runs.identity import ASK, IN_LOOP
 from tallystick.runs.notes import BEGUN, CANCELLED, DIVERGED, Notes
 
 if TYPE_CHECKING:
-    from tallystick.runs.replay import Call, Replay
+    from tallystick.runs.call import Call
+    from tallystick.runs.replay import Replay
 
 _LOSER: Final = "a loser of agent.first"
 _GRAPH_STEPS: Final = ("graph.begin", "graph.run", "graph.interrupt")

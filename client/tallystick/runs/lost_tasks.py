@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import math
 from functools import cached_property
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
+from tallystick.runs.call import Call
 from tallystick.runs.identity import IN_LOOP
 from tallystick.runs.notes import CLAIM, Notes
 from tallystick.runs.stored_calls import StoredCalls
-
-if TYPE_CHECKING:
-    from tallystick.runs.replay import Call
 
 CLAIM_LABEL: Final = "agent.claim"
 

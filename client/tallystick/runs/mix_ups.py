@@ -7,15 +7,13 @@ all arguments, which is stored with each call, shows that.
 from __future__ import annotations
 
 import itertools
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origins
 from tallystick.runs.identity import call_name
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
-
-if TYPE_CHECKING:
-    from tallystick.runs.replay import Call
 
 _COMPARED: Final = 100
 

@@ -14,10 +14,10 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import NotFound
+from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import ONCE, OTHERS_STEP, RUN, call_name
 from tallystick.runs.lasting import origin_of
-from tallystick.runs.replay import Call
 from tallystick.runs.run import on_loop
 from tallystick.runs.scope import Scope
 from tallystick.runs.steps import INPUT_DIGEST, Steps

@@ -140,7 +140,8 @@ class Notes:
 
     def named(self, names: Collection[str]) -> list[Note]:
         """Return those of these notes that still hold."""
-        return [note for kind in _KINDS.values() for note in self.of_kind(kind) if note.name in names]
+        wanted = set(names)
+        return [note for kind in _KINDS.values() for note in self.of_kind(kind) if note.name in wanted]
 
     def add(self, kind: str, key: str, value: dict[str, Any], cause: str = "") -> Note:
         """Make a note, which the next call of `write` stores. `key` is a digest."""

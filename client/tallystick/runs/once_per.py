@@ -13,9 +13,10 @@ from tallystick._model.json import JSON
 from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
+from tallystick.runs.call import Call
 from tallystick.runs.identity import STEP, function_name
 from tallystick.runs.log import StoredStep, returning
-from tallystick.runs.replay import Call, Invoke, Replay
+from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Caller
 from tallystick.runs.step_function import StepCall, StepFunction

@@ -41,7 +41,7 @@ from tallystick.runs.threads import end_of
 from tallystick.v1 import permit_pb2 as pb
 
 if TYPE_CHECKING:
-    from tallystick.runs.replay import Call
+    from tallystick.runs.call import Call
     from tallystick.runs.run import Run
 
 _Line: TypeAlias = tuple[object, tuple[int, ...]]

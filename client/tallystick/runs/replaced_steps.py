@@ -22,7 +22,8 @@ from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
 if TYPE_CHECKING:
-    from tallystick.runs.replay import Call, Control, Replay
+    from tallystick.runs.call import Call
+    from tallystick.runs.replay import Control, Replay
 
 
 class _Replacement(NamedTuple):

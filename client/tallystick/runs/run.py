@@ -20,6 +20,7 @@ from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
+from tallystick.runs.call import Call
 from tallystick.runs.former_calls import Values
 from tallystick.runs.identity import (
     IN_LOOP,
@@ -30,7 +31,7 @@ from tallystick.runs.identity import (
     twin_modules,
 )
 from tallystick.runs.once_per import OnceSteps, make_with_first_arguments
-from tallystick.runs.replay import Call, Invoke, Replay
+from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp, exit_as_error
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
 from tallystick.runs.step_function import StepCall, StepFunction

@@ -26,7 +26,8 @@ from tallystick.runs.scope import outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
 if TYPE_CHECKING:
-    from tallystick.runs.replay import Call, Control
+    from tallystick.runs.call import Call
+    from tallystick.runs.replay import Control
 
 READS: Final = frozenset({"agent.read", "agent.read_context", "run.status"})
 

@@ -17,8 +17,8 @@ from tallystick.errors import Invalid
 from tallystick.runs.limit_block import AROUND
 
 if TYPE_CHECKING:
+    from tallystick.runs.call import Call
     from tallystick.runs.permits import Look, Permit
-    from tallystick.runs.replay import Call
 
 _Hold: TypeAlias = Callable[[asyncio.Lock], AbstractAsyncContextManager[None]]
 

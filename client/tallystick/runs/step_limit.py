@@ -6,14 +6,12 @@ import inspect
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tallystick._model.limit import Limit, checked_key, checked_units
 from tallystick.errors import Invalid
+from tallystick.runs.call import Call
 from tallystick.runs.threads import HAS_LIMITED_STEPS
-
-if TYPE_CHECKING:
-    from tallystick.runs.replay import Call
 
 
 @dataclass(frozen=True, slots=True)

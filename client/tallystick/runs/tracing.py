@@ -10,7 +10,8 @@ from opentelemetry.context import Context
 
 from tallystick._model.json import JSON
 from tallystick._rpc.tracing import client_tracer, mark_failed
-from tallystick.runs.replay import Call, Replay
+from tallystick.runs.call import Call
+from tallystick.runs.replay import Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Scope
 

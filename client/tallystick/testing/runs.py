@@ -27,11 +27,12 @@ from tallystick._util.signatures import signature
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.outbox.apply_operations import apply_operation
 from tallystick.runs.asking import Asking
+from tallystick.runs.call import Call
 from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.limit_block import LimitBlock
 from tallystick.runs.log import Change, Effect, StoredStep
 from tallystick.runs.questions import Question, check_answer, schema_of
-from tallystick.runs.replay import Call, Replay
+from tallystick.runs.replay import Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.call import Call
 from tallystick.runs.divergence import BUSY_OTHERS_S, OTHERS_S
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import LIMIT
@@ -26,7 +27,6 @@ from tallystick.runs.limit_block import ADDED
 from tallystick.runs.log import StoredStep
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.previews import with_stored_path
-from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.hold import Hold

@@ -22,13 +22,13 @@ from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick._rpc.older_nodes import needs_upgrade, upgrade_needed
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 from tallystick.leases.lease import ClaimedLease
+from tallystick.runs.call import Call
 from tallystick.runs.candidates import is_of_program, is_unmarked_effect
 from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP
 from tallystick.runs.limit_block import AROUND, entry_digest
 from tallystick.runs.log import AgentLog, StoredStep
 from tallystick.runs.notes import ASKED, BEGUN
 from tallystick.runs.permits import Permit
-from tallystick.runs.replay import Call
 from tallystick.runs.scope import outside_runs
 from tallystick.runs.step_function import EFFECTS
 from tallystick.runs.stored_calls import StoredCall
@@ -412,7 +412,7 @@ class _DryExecution(Execution):
     def _is_left_by_retry(self, stored: StoredCall) -> bool:
         """Return whether a call has handled an error, which unchanged code doesn't meet again after a retry."""
         divergence = self._replay.divergence
-        return divergence.was_retried and divergence.candidates.was_in_handler(stored) and not self._has_new_work()
+        return self.retries > 0 and divergence.candidates.was_in_handler(stored) and not self._has_new_work()
 
     def _may_repeat(self, stored: StoredCall) -> bool:
         """Return False for an unasked effect if there is reason to expect that a worker will find it."""

@@ -12,12 +12,12 @@ from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
+from tallystick.runs.call import Call
 from tallystick.runs.candidates import is_of_program
 from tallystick.runs.contestants import contestants_of
 from tallystick.runs.identity import LIMIT, SLEEP
 from tallystick.runs.previews import with_stored_path
 from tallystick.runs.races import FIRST
-from tallystick.runs.replay import Call
 from tallystick.runs.retry import exit_as_error, mark_ordinary
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK

@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.call import Call
 from tallystick.runs.notes import DELAY, Note, Notes
-from tallystick.runs.replay import Call
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.suspension import Suspension, Wait
 from tallystick.workflows.waits import Waits

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, cast
 
+from tallystick.runs.call import Call
 from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.code import suspended

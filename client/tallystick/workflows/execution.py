@@ -27,6 +27,7 @@ from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClaimedLease
 from tallystick.leases.watchdog import WORKFLOW
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking
+from tallystick.runs.call import Call
 from tallystick.runs.failed_calls import record_end
 from tallystick.runs.identity import NAMED_STEP, NOTE
 from tallystick.runs.lasting import lasting_calls
@@ -35,7 +36,7 @@ from tallystick.runs.notes import DIVERGED
 from tallystick.runs.pitfalls import released_by_suspension, warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import Question
-from tallystick.runs.replay import Call, Replay
+from tallystick.runs.replay import Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run, recorded
 from tallystick.runs.scope import CURRENT, Scope
@@ -351,7 +352,7 @@ class Execution:
         self._step_output.attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
         kept = [(step.ended_seq, step.name) for step in earlier if step.is_completed and NOTE not in step.name]
         self._last_kept = max(kept, default=(0, ""))[1]
-        self._replay.divergence.was_retried, self._replay.retries = stored.retries > 0, stored.retries
+        self._replay.retries = stored.retries
         if stored.has_run_before and not stored.has_no_lasting_steps:
             log, started = self._agent_log, stored.started_unix_ms
             calls = await lasting_calls(log, self.run.name, since_unix_ms=started, had_turn=not stored.retries)

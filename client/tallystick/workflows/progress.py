@@ -18,12 +18,12 @@ from functools import cached_property
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.call import Call
 from tallystick.runs.identity import ASK, LIMIT
 from tallystick.runs.limit_block import ADDED
 from tallystick.runs.loose_ends import warn_of_early_loss
 from tallystick.runs.lost_tasks import CLAIM_LABEL
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, WINNER
-from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 

@@ -10,9 +10,10 @@ import logging
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.call import Call
 from tallystick.runs.identity import CHILD
 from tallystick.runs.notes import DIVERGED
-from tallystick.runs.replay import Call, Replay
+from tallystick.runs.replay import Replay
 from tallystick.v1 import workflow_pb2
 
 _STARTS: Final = ("agent.start", "agent.run")

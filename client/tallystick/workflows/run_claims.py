@@ -21,10 +21,10 @@ from tallystick._model.json import JSON, check_text, pointer
 from tallystick._model.log import Consistency, Operation
 from tallystick._model.root_names import check_root_name
 from tallystick.errors import Invalid, StaleOwner
+from tallystick.runs.call import Call
 from tallystick.runs.contestants import contestants_in
 from tallystick.runs.lost_tasks import CLAIM_LABEL
 from tallystick.runs.notes import CLAIM, Note
-from tallystick.runs.replay import Call
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 from tallystick.workflows.claim_table import (
     NEVER,

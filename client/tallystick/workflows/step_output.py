@@ -7,8 +7,8 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
+from tallystick.runs.call import Call
 from tallystick.runs.log import AgentLog
-from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope
 from tallystick.v1.workflow_pb2 import OUTPUT_KIND_RESET, OUTPUT_KIND_VALUE, OutputEvent, OutputKind, RunInfo
 from tallystick.workflows.output import Output

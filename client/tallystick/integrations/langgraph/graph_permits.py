@@ -14,10 +14,10 @@ from langchain_core.tracers.context import register_configure_hook
 
 from tallystick._model.limit import PERMIT_THREAD_S
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
+from tallystick.runs.call import Call
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.permits import Permit, Permits, permits_of
 from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.replay import Call
 from tallystick.runs.run import Run
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.spare_threads import MODEL_JOBS

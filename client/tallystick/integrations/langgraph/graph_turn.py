@@ -84,13 +84,13 @@ from tallystick.integrations.langgraph.graph_tasks import (
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
+from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import once_name
 from tallystick.runs.log import returning
 from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
-from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.delays import STORED_PAUSE_S

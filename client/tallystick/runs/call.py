@@ -1,0 +1,132 @@
+"""What a run knows about one of its calls, while that call takes the path in `replay.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from tallystick._model.json import JSON
+from tallystick.runs.identity import CHILD
+
+if TYPE_CHECKING:
+    from tallystick.runs.contestants import Contestant
+    from tallystick.runs.former_calls import Values
+    from tallystick.runs.log import StoredStep
+    from tallystick.runs.notes import Note
+    from tallystick.runs.scope import Caller
+    from tallystick.runs.step_function import StepCall
+
+
+@dataclass(slots=True, eq=False)
+class Call:
+    """One call in a run. Its caller sets the first group of fields, and the replay fills in the second.
+
+    Attributes:
+        digest: the same for equal calls.
+        name: that of its stored step. The caller sets it only for a step that outlives the run.
+        is_poll: it only looks whether a question has an answer.
+        own_id: the id that the code has chosen for its question.
+        module, twins: the module of its function, and others that have a function of the same stored name.
+        step: the function and the arguments of a step without `once_per`.
+        values, digest_now: the objects in another call, and its digest for their JSON as that is now.
+        effect: "" if the call may be repeated with other arguments. Otherwise it stands for what the call acts on.
+        identified_by, identity: for an effect with that option, the digests of its parameters and of their values.
+        given: for a step with `identified_by`, the digest of all its arguments that are JSON.
+        tool_input: for a tool, the digest of the arguments that the model has chosen.
+        once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
+        once_given: for a step with `once_per`, the digest of all its arguments.
+        is_limited, is_exclusive: it is a step with a limit, or enters a block whose limit has a concurrency.
+        after_seq: where the newest of the stored results ended that its task has got before it.
+        count: distinguishes it from equal calls.
+        key: that of its notes. Each wait for one question has its own.
+        found, failure: its stored step, and the note of its failure.
+        outcome_seq: where an earlier execution of this run stored its outcome; otherwise 0.
+        contestants, all_contestants: those of `Agent.first` that it is made in, without and with those of outer steps.
+        began: its mark in the order of its scope.
+        is_kept: a person has given it the name of another call.
+        has_paused: its last attempt is known to have failed, and the pause after that is over.
+        has_returned: the function of its step has returned, though the result may not be stored yet.
+        has_given_up: its step has raised `GiveUp`, so its effect hasn't happened.
+        has_raised_cancel: in a plain run, its function has raised `CancelledError` though nobody cancelled it.
+        to_forget: the notes of the inner calls whose failure ended its last attempt. They hold until the next attempt
+            begins or its own failure is stored, so that a kill before that doesn't give it another attempt.
+        cleanups: the inner calls that have followed the errors of its attempts, as `Failures.cleanups` names them.
+    """
+
+    caller: Caller
+    label: str
+    digest: str
+    name: str = ""
+    is_question: bool = False
+    is_poll: bool = False
+    own_id: str | None = None
+    module: str = ""
+    twins: frozenset[str] = frozenset()
+    step: StepCall | None = None
+    values: Values | None = None
+    digest_now: Callable[[], str] | None = None
+    effect: str = ""
+    identified_by: str = ""
+    identity: str = ""
+    given: str = ""
+    tool_input: str = ""
+    once_per: tuple[str, ...] | None = None
+    once_given: str = ""
+    is_limited: bool = False
+    is_exclusive: bool = False
+
+    after_seq: int = 0
+    count: int = 0
+    key: str = ""
+    cause: str = ""
+    found: StoredStep | None = None
+    failure: Note | None = None
+    outcome_seq: int = 0
+    contestants: tuple[Contestant, ...] = ()
+    all_contestants: tuple[Contestant, ...] = ()
+    began: int = 0
+    is_kept: bool = False
+    has_paused: bool = False
+    has_returned: bool = False
+    has_given_up: bool = False
+    has_raised_cancel: bool = False
+    attempts: int = 0
+    to_forget: list[Note] = field(default_factory=list)
+    cleanups: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def has_outcome(self) -> bool:
+        """Whether a result or a failure is stored for it, so that nothing is left to do."""
+        found = self.found
+        return self.failure is not None or (found is not None and found.is_completed and not found.has_refused_change)
+
+    @property
+    def result(self) -> JSON:
+        """The stored result."""
+        return None if self.found is None else self.found.result
+
+    @property
+    def stored_seq(self) -> int:
+        """Where its outcome was stored, also if another run has made it; 0 if that is not known."""
+        return self.outcome_seq or (self.found.ended_seq if self.found else 0)
+
+    @property
+    def has_lost(self) -> bool:
+        """Whether it is made in a loser of a race, which every execution cancels at the same place."""
+        return any(each.is_stopped for each in self.contestants)
+
+    @property
+    def does_work(self) -> bool:
+        """Whether it is a step, a child or a write, as opposed to a wait or a read."""
+        return bool(self.step or self.effect or self.once_per is not None or self.label.startswith(CHILD))
+
+    @property
+    def may_clean_up(self) -> bool:
+        """Whether it is a step with code of the program, which may have a cleanup."""
+        return self.step.step.may_clean_up if self.step else self.once_per is not None
+
+    @property
+    def needs_origin(self) -> bool:
+        """Whether a later execution needs its origin to give equal calls their counts, even if it has no result."""
+        return bool(self.caller.made_for or self.caller.within or self.twins)
