@@ -576,10 +576,11 @@ class LoopChecks(SubagentLimits):
 
         async def body(agent):
             world.prompt, text = (versions[0], "hi") if changed == "instructions" else ("Sell.", versions[0])
-            replies = [await self.say(text)]
+            key = "chat" if changed == "prompt" else None
+            replies = [await self.say(text, key=key)]
             for _ in range(2):
                 await agent.ask("Again?")
-                replies.append(await self.say(text))
+                replies.append(await self.say(text, key=key))
             return replies
 
         expected = ["done: hi"] * 3 if changed == "instructions" else ["done: a", "done: b", "done: a"]

@@ -157,7 +157,14 @@ class LoopInput:
             if not (self._is_checked or self._is_cancelled):
                 with self._calling():
                     await self._check_turn(label, place)
+                self._report_replaced_turn(label, place)
             self._is_checked = True
+
+    def _report_replaced_turn(self, label: str, place: JSON) -> None:
+        for each in self._moves.displaced if self.count < 0 and not self._scope.inside else ():
+            old = self._replay.stored.get(self._name_at(label, place, each.turn))
+            if old and each.position == self._position:
+                self._replay.replaced_steps.add_turn(old, self._name_at(label, place, self.count))
 
     async def _check_turn(self, label: str, place: JSON) -> None:
         turn, series = self._first_call(label, place), self._series

@@ -128,7 +128,6 @@ class Divergence:
         self.mixed_up: Final[list[StoredCall]] = []
         self.interrupted: Final[dict[str, list[str]]] = {}
         self._seen_seqs: WeakKeyDictionary[object, int] = WeakKeyDictionary()
-        self._noted: set[str] | None = None
 
     def take_kept_name(self, call: Call) -> None:
         """Give a call the name of the stored one that a person has let it keep, if there is one."""
@@ -168,14 +167,20 @@ class Divergence:
                 found.setdefault(outer, []).append(note.value["stored"])
         return found
 
+    @cached_property
+    def _noted(self) -> set[str]:
+        return {note.value["new"] for note in self._notes.of_kind(DIVERGED)}
+
+    def has_noted(self, call: Call) -> bool:
+        """Return whether a new call has had its warning or decision."""
+        return call.name in self._noted
+
     async def check(self, call: Call) -> bool:
         """Warn, or hold the run, if a new effect passes over a stored one. Return False if there was no such one."""
         passed = await self.candidates.of(call)
         if not passed or (passed[0].is_doubtful and self._notes.get(DIVERGED, _DOUBTED)):
             return False
-        if self._noted is None:
-            self._noted = {note.value["new"] for note in self._notes.of_kind(DIVERGED)}
-        if call.name in self._noted:
+        if self.has_noted(call):
             return False  # An earlier execution got this far.
         self.checked.add(call)
         try:
@@ -264,7 +269,7 @@ class Divergence:
     async def _diverge(self, call: Call, passed: Sequence[StoredCall]) -> None:
         problem = f"it calls {call.label}{_difference(call, passed[0])}, so that effect may happen twice"
         if self.first_new not in ("", call.label):
-            problem += f". Its first new call was {self.first_new}"
+            problem += f". Its first new call was {self.first_new}, whose new result all later calls and cleanups get"
         if all(each.origin.has_other_tool_input(call.tool_input) for each in passed):
             problem += ". The model has chosen other arguments than before, so this may be a different call"
         if _OTHER_KEY in problem:

@@ -7,6 +7,7 @@ import pytest
 import tallystick
 from tests.simulated.workflows.harness import happened, has_status, simulated
 from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.test_turn_inputs import turn
 
 pytestmark = pytest.mark.slow
 
@@ -114,6 +115,84 @@ async def test_a_run_that_is_not_strict_warns_about_such_an_answer(cluster, clie
         await answer(client)
         await run.result(timeout_s=600)
     assert (sent(), ["about the earlier result" in each for each in (await run.info()).warnings]) == (["new"], [True])
+
+
+@tallystick.step(identified_by=())
+async def review(draft):
+    return await tallystick.current_run().agent.ask(draft)
+
+
+async def marks_approved(agent, draft):
+    await agent.ask("Send it?")
+    await agent.update({"status": "approved"})
+
+
+BEFORE_SENDING = {
+    "write": marks_approved,
+    "step": lambda _, draft: review(draft),
+    "quote": lambda _, draft: send(draft),
+}
+
+
+@tallystick.workflow(strict=True)
+async def sends_later(agent, how):
+    draft = await write(prompt())
+    await BEFORE_SENDING[how](agent, draft)
+    await agent.receive()
+    await give_voucher(draft)
+    await agent.sleep(60)
+    await agent.update({"status": "sent"})
+
+
+@pytest.mark.parametrize("repeats", [True, False])
+@pytest.mark.parametrize("how", ["write", "step"])
+@simulated()
+async def test_an_approval_that_the_replay_has_used_holds_the_next_effect(cluster, client, how, repeats):
+    async with client.worker(sends_later):
+        run = await client.agent("a").start(sends_later, how)
+        await answer(client)
+        await has_status(run, "waiting")
+        happened.append("new prompt")
+        await client.agent("a").send("now")
+        assert "gave before that change" in (await is_held(run)).detail
+        if repeats:
+            await run.resolve("repeat")
+        else:
+            happened.append("old prompt")
+        await run.result(timeout_s=600)
+    assert (sent(), (await run.info()).warnings) == (["voucher new" if repeats else "voucher old"], ())
+
+
+@simulated()
+async def test_a_run_warns_if_two_effects_get_different_results_of_one_step(cluster, client):
+    async with client.worker(sends_later):
+        run = await waiting(client, sends_later, "quote")
+        happened.append("new prompt")
+        await client.agent("a").send("now")
+        await run.result(timeout_s=600)
+    assert sent() == ["old", "voucher new"]
+    assert ["Check that they agree" in each for each in (await run.info()).warnings] == [True]
+
+
+@tallystick.workflow(strict=True)
+async def reviews_turn(agent):
+    draft = await turn(prompt()[:3])
+    if await agent.ask("Send it?"):
+        await send(draft)
+
+
+@simulated()
+async def test_the_approval_of_a_turn_does_not_cover_the_one_that_repeat_begins(cluster, client):
+    async with client.worker(reviews_turn):
+        run = await waiting(client, reviews_turn)
+        happened.append("new prompt")
+        await answer(client)
+        for _ in range(2):
+            await run.resolve("repeat", hold=(await is_held(run)).hold)
+            await asyncio.sleep(30)
+        await answer(client, value=False)
+        await run.result(timeout_s=600)
+    assert sent() == []
 
 
 # Effects of another kind
