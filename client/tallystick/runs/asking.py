@@ -38,9 +38,12 @@ def is_asked_by_tallystick(question: Question) -> bool:
     return isinstance(text, str) and text.startswith("Did ") and f" happen? step '{ONCE}" in text.replace('"', "'")
 
 
-def asked_key(question_id: str, retries: int) -> str:
-    """Return the key of the note which says that a workflow has stored a question since its last retry."""
-    return digest_of([question_id, retries])
+def asked_key(question_id: str, retries: int, call_key: str = "") -> str:
+    """Return the key of the note which says that a workflow has stored a question since its last retry.
+
+    With the key of a call, it is the note that this call has taken an id which other questions may have had.
+    """
+    return digest_of([question_id, retries, *([call_key] if call_key else [])])
 
 
 class Asking:
@@ -97,11 +100,12 @@ class Asking:
             digest, own_id = digest_of(["again", call.name]), None
 
     def _asked_seq(self, call: Call, answer: JSON) -> int:
-        """Return where an earlier execution has asked a question. Return 0 for a no, and for an earlier text."""
+        """Return where an earlier execution has asked a question. Return 0 for a no, or a text that it has used."""
         if not self._token or answer is False or (call.outcome_seq and isinstance(answer, str)):
             return 0
         question_id = call.own_id or id_in_workflow(self._token, call.name)
-        keys = (asked_key(question_id, retries) for retries in range(self._replay.retries + 1))
+        retries, owner = self._replay.retries, call.key if call.own_id else ""
+        keys = [asked_key(question_id, retries), *(asked_key(question_id, each, owner) for each in range(retries))]
         notes = (self._replay.notes.get(ASKED, key) for key in keys)
         return min(filter(None, [call.outcome_seq, *(note.seq for note in notes if note)]), default=0)
 

@@ -107,10 +107,16 @@ class ReplacedSteps:
 
     async def _used_answers(self, root: Scope) -> list[StoredCall]:
         """Return the approvals that have followed a replaced step and still count, also those inside steps."""
-        if not (answers := _between(await self._undecided(root), self._stored.with_label(ASK))):
+        replacements = await self._undecided(root)
+        if not (answers := _between(replacements, self._stored.with_label(ASK))):
             return []
-        unasked = set(await self._stored.unasked(root, ASK))
-        found = {each: await self._replay.log.find(each.name) for each in answers if each not in unasked}
+        unasked, changed_seq = set(await self._stored.unasked(root, ASK)), max(each.seq for each in replacements)
+
+        def counts(answer: StoredCall) -> bool:
+            decided = self._notes.get(REPLACED, answer.id)
+            return answer not in unasked and (decided is None or 0 < decided.seq < changed_seq)
+
+        found = {each: await self._replay.log.find(each.name) for each in filter(counts, answers)}
         return [each for each, step in found.items() if step and step.result and not isinstance(step.result, str)]
 
     async def _passed_effects(self, call: Call) -> list[StoredCall]:
@@ -171,7 +177,6 @@ class ReplacedSteps:
                 decision = await self._decide(call, StoredCall(call.name, key), problem, advice)
                 asks_again = bool(decision and not decision.keeps)
                 self._notes.replace(REPLACED, key, {"asks_again": asks_again}, [decision.hold] if decision else [])
-                await self._accept(scope)
                 await self._notes.write()
                 return asks_again
 

@@ -237,7 +237,7 @@ class Waits:
 
     async def _free_id(self, call: Call, question: Question) -> None:
         """End a different question of this run with the same id. A call does so once, so a replay ends no later one."""
-        notes, key = self._replay.notes, digest_of([question.id, self._stored.retries, call.key])
+        notes, key = self._replay.notes, asked_key(question.id, self._stored.retries, call.key)
         if notes.get(ASKED, key) is None:
             if await self._people.has_other_of_run(question):
                 if asked := notes.get(ASKED, self._asked_key(question)):

@@ -163,6 +163,48 @@ async def test_an_approval_that_the_replay_has_used_holds_the_next_effect(cluste
     assert (sent(), (await run.info()).warnings) == (["voucher new" if repeats else "voucher old"], ())
 
 
+@tallystick.workflow(strict=True)
+async def asks_twice(agent):
+    await marks_approved(agent, draft := await write(prompt()))
+    await agent.ask("Is the office open?")
+    await send(draft)
+
+
+@simulated()
+async def test_a_decision_about_one_answer_does_not_cover_another(cluster, client):
+    async with client.worker(asks_twice):
+        run = await waiting(client, asks_twice)
+        await answer(client)
+        await asyncio.sleep(30)
+        happened.append("new prompt")
+        await answer(client)
+        await run.resolve("keep", hold=(await is_held(run)).hold)
+        await asyncio.sleep(30)
+        assert ("gave before that change" in (await is_held(run)).detail, sent()) == (True, [])
+
+
+@tallystick.workflow(strict=True)
+async def fails_after_review(agent):
+    await agent.ask(draft := await write(prompt()), id="review")
+    if draft == "old":
+        raise ValueError
+    await send(draft)
+
+
+@simulated()
+async def test_a_retry_can_use_the_id_of_a_question_for_its_new_draft(cluster, client):
+    async with client.worker(fails_after_review):
+        run = await waiting(client, fails_after_review)
+        await answer(client)
+        await has_status(run, "failed")
+        happened.append("new prompt")
+        await run.retry()
+        await has_status(run, "waiting")
+        await answer(client)
+        await run.result(timeout_s=60)
+    assert (sent(), (await run.info()).warnings) == (["new"], ())
+
+
 @simulated()
 async def test_a_run_warns_if_two_effects_get_different_results_of_one_step(cluster, client):
     async with client.worker(sends_later):
