@@ -101,6 +101,12 @@ def defaults_of(arguments: object, schema: Schema) -> Defaults:
     return defaults
 
 
+def unstated_defaults(arguments: object, schema: Schema) -> set[str]:
+    """Return the paths of the fields that a call leaves out, and whose defaults the schema lacks, as with a factory."""
+    omitted = _omitted_fields(arguments, schema).items()
+    return {path for path, field in omitted if isinstance(field, Mapping) and "default" not in field}
+
+
 def with_defaults(arguments: object, defaults: Defaults) -> Any:
     """Return a copy of a call's arguments that has these values too."""
     result: Any = deepcopy(arguments)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeAlias
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -16,6 +17,7 @@ from pydantic import BaseModel
 
 from tallystick.errors import Invalid
 from tallystick.integrations._loop_defaults import ApprovedCall, Schema, schema_text
+from tallystick.integrations._made_defaults import check_defaults
 from tallystick.integrations.langgraph.graph_approvals import is_asked_per_call
 from tallystick.integrations.langgraph.interrupts import tools_in
 from tallystick.runs.questions import Question, check_answer
@@ -36,7 +38,7 @@ class GraphDefaults(BaseCallbackHandler):
 
     def __init__(self, scope: Scope, root: Pregel[Any]) -> None:
         self.asked: ToolSchemas = {}
-        self._run = scope.run
+        self._scope, self._run = scope, scope.run
         self._tools = {
             f"{path}|{name}": tool
             for path, graph in [("", root), *root.get_subgraphs(recurse=True)]
@@ -74,8 +76,13 @@ class GraphDefaults(BaseCallbackHandler):
 
     def on_tool_start(self, serialized: dict[str, Any], *_: Any, **event: Any) -> None:
         ns, tool = (event.get("metadata") or {}).get("langgraph_checkpoint_ns", ""), serialized.get("name", "")
-        if _path(ns, tool) in self.asked:
+        if (path := _path(ns, tool)) in self._tools:
+            check_defaults(self._scope, tool, event.get("inputs"), self._schema(path), partial(self._validated, path))
+        if path in self.asked:
             self._warn(self._call(ns, tool, event.get("inputs") or {}), is_restored=False)
+
+    def _validated(self, path: str, arguments: dict[str, Any]) -> object:
+        return self._tools[path].tool_call_schema(**arguments)
 
     def _warn(self, call: ApprovedCall, *, is_restored: bool) -> None:
         for warning in call.warnings(is_restored=is_restored):

@@ -15,6 +15,7 @@ from typing import Any, Final, TypeVar, cast
 import agents
 import orjson
 from agents import Agent, FunctionTool, Model, ModelProvider, ModelResponse, Tool, ToolGuardrailFunctionOutput
+from agents.function_schema import function_schema
 from agents.tool import (
     invoke_function_tool,
     maybe_invoke_function_tool_failure_error_function,
@@ -44,6 +45,7 @@ from tallystick.integrations._loops import (
     tallying,
     unsupported,
 )
+from tallystick.integrations._made_defaults import check_defaults, with_first_defaults
 from tallystick.integrations._ported_loops import check_own_reply
 from tallystick.integrations._reply_text import ReplyText
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
@@ -129,8 +131,25 @@ class DurableCopies:
 
         if id(agent) not in self._agents:
             made = self._agents[id(agent)] = _copy(agent, model=self.model(agent.model), get_all_tools=get_all_tools)
+            if agent.output_type not in (None, str):
+                with suppress(agents.UserError):  # The SDK refuses the type only if this agent gets a turn.
+                    made.output_type = self._output_schema(agent.output_type)
             made.handoffs = [self.agent(to) if isinstance(to, Agent) else self._handoff(to) for to in agent.handoffs]
         return self._agents[id(agent)]
+
+    def restore_output_types(self) -> None:
+        """Let the `last_agent` of a result have its own type again, which the program may read or clone."""
+        for each in self._agents.values():
+            each.output_type = _original(each).output_type
+
+    def _output_schema(self, given: Any) -> agents.AgentOutputSchemaBase:
+        is_schema = isinstance(given, agents.AgentOutputSchemaBase)
+        schema: agents.AgentOutputSchemaBase = _original(given) if is_schema else agents.AgentOutputSchema(given)
+
+        def validate_json(text: str) -> object:
+            return with_first_defaults(self.loop, self._replies, text, schema.validate_json(text), {})
+
+        return _copy(schema, validate_json=validate_json)
 
     def provider(self, given: ModelProvider) -> ModelProvider:
         """Return a provider of copies of models."""
@@ -279,7 +298,7 @@ class DurableCopies:
 
     async def _invoke(self, tool: FunctionTool, agent: Agent[Any], context: ToolContext[Any], arguments: str) -> object:
         retry, failed, spent = self.options.tool, 0, None
-        final_type: Any = agent.output_type
+        final_type: Any = _original(agent).output_type
 
         async def on_error(context: Any, error: Exception) -> Any:
             """Let the step see an error that it retries. The model gets only the last one, and never a refusal."""
@@ -300,6 +319,8 @@ class DurableCopies:
                 return await invoke() | ({"usage": serialize_usage(spent)} if spent.requests else {})
 
         async def invoke() -> dict[str, object]:
+            if self.loop.scope:
+                check_defaults(self.loop.scope, tool.name, chosen, tool.params_json_schema, partial(_validated, tool))
             watched = set_function_tool_failure_error_function(copy.copy(tool), on_error)
             with checked_tool(tool.name, context.context):
                 output = await invoke_function_tool(function_tool=watched, context=context, arguments=arguments)
@@ -386,6 +407,11 @@ class DurableCopies:
         is_approved = await self.loop.approve(place, call.name, _parsed(call.arguments), {}, is_hosted=True)
         self._hosted_answers[call.id] = is_approved
         return {"approve": is_approved}
+
+
+def _validated(tool: Any, arguments: dict[str, Any]) -> object:
+    schema = function_schema(tool.__wrapped__, use_docstring_info=False, strict_json_schema=False)
+    return schema.params_pydantic_model(**arguments)
 
 
 def _is_blocking(tool: FunctionTool) -> bool:

@@ -200,6 +200,7 @@ def _durable(
                 raise copies.suspension from None
             raise
         finally:
+            copies.restore_output_types()
             _AROUND.set(around)
 
 

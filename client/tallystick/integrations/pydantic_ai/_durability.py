@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import takewhile
@@ -47,6 +48,7 @@ from tallystick.integrations import _loops
 from tallystick.integrations._late_results import ToolThreads, as_job
 from tallystick.integrations._loop_ends import is_cut_for_good, saves_cut_turn
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
+from tallystick.integrations._made_defaults import with_first_defaults
 from tallystick.integrations._ported_loops import check_own_reply
 from tallystick.integrations._reply_text import ReplyText
 from tallystick.integrations.pydantic_ai._checks import (
@@ -100,6 +102,7 @@ class _AgentRun:
 
 
 _RUNNING: Final[ContextVar[_AgentRun | None]] = ContextVar("tallystick_pydantic_ai_loop", default=None)
+_RAW_OUTPUT: Final[ContextVar[object]] = ContextVar("tallystick_pydantic_ai_output", default=None)
 _CALLER: Final[ContextVar[object]] = ContextVar("tallystick_pydantic_ai_caller", default=None)
 
 
@@ -287,6 +290,22 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         if (loop := _loop_of(self.name, ctx)).scope:  # Hooks and tools may pass the messages to steps.
             _restore_requests(loop, ctx)
         return await super().wrap_model_request(ctx, request_context=request_context, handler=handler)
+
+    async def after_tool_validate(self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: Any, args: Any) -> Any:
+        place, schema = _place(ctx, call.tool_call_id), tool_def.parameters_json_schema
+        return with_first_defaults(_loop_of(self.name, ctx), place, call.args or {}, args, schema, tool=call.tool_name)
+
+    async def before_output_validate(self, ctx: RunContext[Any], *, output_context: Any, output: Any) -> Any:
+        _RAW_OUTPUT.set(deepcopy(output))  # A validator may change it.
+        return await super().before_output_validate(ctx, output_context=output_context, output=output)
+
+    async def after_output_validate(self, ctx: RunContext[Any], *, output_context: Any, output: Any) -> Any:
+        """This capability is the innermost one, so the hooks of all others get the restored output."""
+        if ctx.partial_output:
+            return output
+        place: JSON = [ctx.run_step, ctx.tool_call_id]
+        schema = output_context.object_def.json_schema if output_context.object_def else {}
+        return with_first_defaults(_loop_of(self.name, ctx), place, _RAW_OUTPUT.get(), output, schema)
 
     async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:
         calls = len(scope.asked) if (scope := CURRENT.get()) else 0

@@ -1,0 +1,135 @@
+"""Give each replay the first value of a `default_factory` in what a framework builds from a model's reply.
+
+`Scope.first_defaults` fills JSON that is then validated again. Here that would repeat the framework's hooks, and pass
+a default through validators, so the values are put into a copy of the finished object instead.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from copy import copy, deepcopy
+from dataclasses import dataclass, field, fields, is_dataclass
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, to_json
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick.integrations._loop_defaults import Schema, unstated_defaults
+from tallystick.integrations._loops import Loop, model_output_digest
+from tallystick.runs.notes import DEFAULTS
+from tallystick.runs.scope import Scope
+from tallystick.runs.shapes import made_defaults, marked_like
+
+
+def with_first_defaults(loop: Loop, place: JSON, sent: object, value: Any, schema: Schema, *, tool: str = "") -> Any:
+    """Return an output, or the arguments of `tool`, with the first execution's defaults. Warn if it still differs.
+
+    Args:
+        sent: the model's JSON or its text. A retry may get another reply at the same place.
+        schema: shows which keys of a dict, such as a tool's parameters, have got their values from factories.
+    """
+    if (scope := loop.scope) is None:
+        return value
+    with suppress(ValueError):
+        sent = json.loads(sent or "{}") if isinstance(sent, str) else sent
+    notes, key = scope.run.replay.notes, digest_of([scope.inside, loop.id, tool, place, model_output_digest(sent)])
+    first = note.value if (note := notes.get(DEFAULTS, key)) else {}
+    walk = _Walk(dict(first.get("fields", {})), unstated_defaults(sent, schema))
+    value = walk.restored(value, "", (), is_made=False)
+    names, digest = model_output_digest(sorted(walk.names)), model_output_digest(walk.values)
+    if first.get("type") != names:  # A deploy may have changed the type.
+        if walk.first or walk.has_lost:
+            notes.replace(DEFAULTS, key, {"fields": walk.first, "type": names, "digest": digest})
+    elif (walk.has_lost or first["digest"] != digest) and not (tool and loop.replays_result(f"tool/{tool}", place)):
+        what = f"an argument of the tool {tool!r}" if tool else f"the output of agent {loop.name!r}"
+        notes.warn(
+            f"a replay could not restore {what}, so steps and services may have got two different values. Its type "
+            "has changed, or makes up a field that the run cannot keep, as a validator may. Make such a value in a step"
+        )
+    return value
+
+
+@dataclass
+class _Walk:
+    """One pass through a value. `first` has the JSON of the scalars that factories have made, by their paths."""
+
+    first: dict[str, JSON]
+    made_keys: set[str]
+    names: set[str] = field(default_factory=set)
+    values: dict[str, JSON] = field(default_factory=dict)
+    has_lost: bool = False
+
+    def restored(self, value: Any, path: str, outer: tuple[int, ...], *, is_made: bool) -> Any:
+        if id(value) in outer:
+            return value
+        parts, made = parts_of(value), _factory_fields(value)
+        self.has_lost |= not made <= parts.keys()  # A field that is excluded from JSON must not be stored.
+        if not parts:
+            return self._scalar(value, path, is_made=is_made)
+        if isinstance(value, dict):
+            parts = {key: value[key] for key in sorted_keys(value)}
+            made = {key for key in parts if f"{path}/{key}" in self.made_keys}
+        if is_model(value) or is_dataclass(value) or not path:
+            self.names.update(f"{type(value).__name__}.{name}" for name in parts)
+        changed = {}
+        for key, part in parts.items():
+            new = self.restored(part, f"{path}/{key}", (*outer, id(value)), is_made=is_made or key in made)
+            if new is not part:
+                changed[key] = new
+        return self._replaced(value, changed) if changed else value
+
+    def _scalar(self, value: object, path: str, *, is_made: bool) -> object:
+        try:
+            check_no_masked_secret(value, plain := to_json(value))
+            if is_made and (first := self.first.setdefault(path, plain)) != plain:
+                value = marked_like(TypeAdapter(type(value)).validate_python(first), value)
+            self.values[path] = to_json(value)
+        except Exception:  # noqa: BLE001 - a field can hold any object, and its class may raise anything
+            self.has_lost |= is_made
+        return value
+
+    def _replaced(self, value: Any, changed: dict[Any, object]) -> object:
+        """Return a copy with other parts, since a factory may have returned an object that is shared."""
+        if is_model(value) or is_dataclass(value):
+            value = copy(value)
+            for name, part in changed.items():
+                object.__setattr__(value, name, part)  # It may be frozen, or validate assignments.
+        elif type(value) is dict:
+            return value | changed
+        elif type(value) in (list, tuple, set, frozenset):
+            return type(value)((parts_of(value) | changed).values())
+        else:
+            self.has_lost = True
+        return value
+
+
+def _factory_fields(value: Any) -> set[Any]:
+    """Return the fields that a factory may have filled. A validator's assignment makes even such a field look set."""
+    declared: dict[str, Any] = {each.name: each for each in fields(value)} if is_dataclass(value) else {}
+    if is_model(value):
+        declared = type(value).model_fields
+    given, parts = getattr(value, "model_fields_set", ()), parts_of(value)
+    return {
+        name
+        for name, each in declared.items()
+        # In a dataclass, Pydantic's `Field` is the default.
+        if callable(factory := getattr(each.default, "default_factory", each.default_factory))
+        and factory not in (list, dict, set, tuple)
+        and not (name in given and (name not in parts or parts_of(parts[name])))
+    }
+
+
+def check_defaults(scope: Scope, tool: str, arguments: object, schema: Schema, build: Callable[[Any], object]) -> None:
+    """Warn if a call gets other defaults each time. This is for frameworks with no hook for validated arguments."""
+    with suppress(Exception):  # The tool reports invalid arguments itself.
+        if unstated_defaults(arguments, schema):
+            first, second = ([*made_defaults(build(deepcopy(arguments)), arguments)] for _ in range(2))
+            if first != second:
+                scope.run.warn(
+                    f"a default_factory fills an argument of the tool {tool!r}, so the tool gets another value with "
+                    "the same effect_key if it runs again. Make that value in a step, or derive it from the key"
+                )
