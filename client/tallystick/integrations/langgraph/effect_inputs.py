@@ -21,6 +21,8 @@ from tallystick._model.secret import Secret
 _DEPTH: Final = 8
 """How deep an argument that is not JSON is searched for parts that are."""
 
+_ROLES: Final = ("user", "human", "assistant", "ai", "system", "developer", "tool", "function")
+
 _LEVELS: Final = 4
 _PARTS: Final = 100
 _VALUES: Final = 1000
@@ -57,12 +59,20 @@ def content_digest(value: object) -> str:
     return arguments_digest(None, (_content(value, _DEPTH),))
 
 
-def _content(value: object, depth: int) -> object:
+def prompt_digest(value: object) -> str:
+    """Do the same for a graph's input, where a dict with a message's role and content counts without its id."""
+    return arguments_digest(None, (_content(value, _DEPTH, is_prompt=True),))
+
+
+def _content(value: object, depth: int, *, is_prompt: bool = False) -> object:
+    inner = functools.partial(_content, depth=depth - 1, is_prompt=is_prompt)
+    if is_prompt and isinstance(value, dict) and "content" in value and value.get("role", value.get("type")) in _ROLES:
+        value = {name: each for name, each in value.items() if name != "id"}
     if isinstance(value, BaseMessage):
         return [str(value.text), [[each["name"], each["args"]] for each in getattr(value, "tool_calls", ())]]
     if depth and isinstance(value, Mapping | BaseModel):
-        return {str(name): _content(each, depth - 1) for name, each in dict(value).items()}
-    return [_content(each, depth - 1) for each in value] if depth and isinstance(value, list | tuple) else value
+        return {str(name): inner(each) for name, each in dict(value).items()}
+    return [inner(each) for each in value] if depth and isinstance(value, list | tuple) else value
 
 
 def _parts(value: object) -> Iterable[object] | None:

@@ -52,7 +52,7 @@ from tallystick.integrations._loops import (
 from tallystick.integrations._missed_answers import lost_answer_error
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
-from tallystick.integrations.langgraph.effect_inputs import content_digest
+from tallystick.integrations.langgraph.effect_inputs import content_digest, prompt_digest
 from tallystick.integrations.langgraph.graph_approvals import SkippedGuards, check_approvals
 from tallystick.integrations.langgraph.graph_checks import (
     AFTER_MODEL,
@@ -201,7 +201,7 @@ async def run_graph(
     default = agent.name if key is None else f"{agent.name}/{key}"
     thread_id = default if chosen is None else str(chosen)
     options = LoopOptions(model_calls, tool_calls, price).inheriting()
-    task, prompt = asyncio.current_task(), content_digest(input)
+    task, prompt = asyncio.current_task(), prompt_digest(input)
     # Under its own name, a renamed graph would begin its turn again.
     with open_loop(
         graph.get_name(), key, task=task, prompt=prompt, context=context, kind="LangGraph", options=options
