@@ -44,6 +44,7 @@ from tallystick.integrations._loop_ends import LoopEnd, ending_in_order, is_cut_
 from tallystick.integrations._loop_inputs import LoopInput
 from tallystick.integrations._loop_races import check_race, take_count
 from tallystick.integrations._loop_series import Series
+from tallystick.integrations._missed_answers import has_open_question
 from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.integrations._ported_loops import PortCheck
 from tallystick.integrations._uncounted_calls import note_durable_loop, setting, watching_calls
@@ -80,6 +81,11 @@ NO_RESULT: Final = "The turn ended before this call had a result. Its effect may
 NOT_MADE: Final = "The turn ended before this call could begin, so it has not been made."
 UNRELEASED: Final = "This call has finished, but the turn ended before its result was released."
 
+_CHANGED_CONTEXT: Final = "tallystick_changed_context"
+_CONTEXT_WARNING: Final = (
+    "the agent's context or dependencies have changed during the tool {!r}. A replay skips a finished "
+    "tool, so its change is gone after an approval or a restart. Return the data, or write it to the state"
+)
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
 _MILLION: Final = 1_000_000
 _NO_TOKENS: Final = (
@@ -648,15 +654,28 @@ def tally(shared: object, added: object) -> None:
 
 
 @contextmanager
-def checked_tool(name: str, context: object) -> Iterator[None]:
-    """Warn if the agent's context or dependencies change during a tool."""
-    before = outline(context)
-    yield
+def checked_tool(name: str, context: object, timeout_s: float | None) -> Iterator[dict[str, bool]]:
+    """Warn if the agent's context changes during a tool, or if the framework's timeout cuts off the tool's question.
+
+    The caller stores the yielded dict with the tool's result, for `check_skipped_tool`.
+    """
+    scope, before, found = _scope(), outline(context), dict[str, bool]()
+    began_s = scope.run.loop.time()
+    yield found
     if outline(context) != before:
-        warn_once(
-            f"the agent's context or dependencies have changed during the tool {name!r}. A replay skips a finished "
-            "tool, so its change is gone after an approval or a restart. Return the data, or write it to the state"
+        found[_CHANGED_CONTEXT] = True
+        warn_once(_CONTEXT_WARNING.format(name))
+    if timeout_s is not None and scope.run.loop.time() >= began_s + timeout_s and has_open_question(scope):
+        scope.run.warn(
+            f"the framework's timeout has ended the tool {name!r} before its question was answered. "
+            'Use tool_calls={"timeout_s": ...} instead, which leaves out the time that a person takes'
         )
+
+
+def check_skipped_tool(name: str, stored: Mapping[str, object]) -> None:
+    """Give the run a warning if a replay has skipped a tool during which the agent's context had changed."""
+    if _CHANGED_CONTEXT in stored:
+        _scope().run.warn(_CONTEXT_WARNING.format(name))
 
 
 def outline(context: object) -> list[str]:

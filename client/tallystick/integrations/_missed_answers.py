@@ -113,6 +113,13 @@ class MissedAnswers:
             notes.replace(BEGUN, key, value, filter(None, [notes.get(BEGUN, digest_of([ASK, replaced]))]))
 
 
+def has_open_question(tool: Scope) -> bool:
+    """Return whether a tool has asked a question without getting its answer."""
+    replay = tool.run.replay
+    noted = (each.value for each in replay.notes.of_kind(BEGUN))
+    return any(each.get("asked_in") == tool.id and not replay.has_result(each["call"]) for each in noted)
+
+
 def lost_answer_error(caller: str) -> Invalid:
     """Return the error for a tool or task that would continue without an answer that wasn't a plain yes."""
     return Invalid(

@@ -39,6 +39,7 @@ from tallystick.integrations._loops import (
     UNRELEASED,
     Loop,
     LoopOptions,
+    check_skipped_tool,
     checked_tool,
     refusal_in,
     tally,
@@ -315,15 +316,16 @@ class DurableCopies:
         async def attempt() -> object:
             nonlocal spent
             spent = spent or Usage()
-            with tallying(context.usage, spent.add):
-                return await invoke() | ({"usage": serialize_usage(spent)} if spent.requests else {})
+            watched = checked_tool(tool.name, context.context, tool.timeout_seconds)
+            with tallying(context.usage, spent.add), watched as found:
+                result = await invoke()
+            return result | found | ({"usage": serialize_usage(spent)} if spent.requests else {})
 
         async def invoke() -> dict[str, object]:
             if self.loop.scope:
                 check_defaults(self.loop.scope, tool.name, chosen, tool.params_json_schema, partial(_validated, tool))
             watched = set_function_tool_failure_error_function(copy.copy(tool), on_error)
-            with checked_tool(tool.name, context.context):
-                output = await invoke_function_tool(function_tool=watched, context=context, arguments=arguments)
+            output = await invoke_function_tool(function_tool=watched, context=context, arguments=arguments)
             if type(output) is final_type:  # It may become the agent's final output.
                 return {"final": to_jsonable_python(output)}
             is_for_code = tool.output_json_schema is not None or "programmatic" in (tool.allowed_callers or ())
@@ -350,6 +352,8 @@ class DurableCopies:
         call = partial(self.loop.call, is_tool=True, is_blocking=_is_blocking(tool), on_outcome=fill_in)
         stored = await self._in_tool(call(f"tool/{tool.name}", place, attempt, retry, arguments=chosen))
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
+        if spent is None:
+            check_skipped_tool(tool.name, stored)
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
             context.usage.add(skipped := deserialize_usage(stored["usage"]))
             tally(context.usage, skipped)

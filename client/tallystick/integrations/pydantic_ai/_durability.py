@@ -401,11 +401,16 @@ class _Step:
         async def attempt() -> object:
             nonlocal spent
             spent = RunUsage()
-            watched = checked_tool(params.name, ctx.deps) if is_tool else nullcontext()
+            watched: Any = checked_tool(params.name, ctx.deps, _timeout_s(params)) if is_tool else nullcontext()
             if isinstance(kind, durable.ModelRequestId):
                 watched = counted_if_cut(ctx.model.model_name, options)
             try:
-                with durable.durable_unit_scope(), _loops.tallying(ctx.usage, spent.incr), watched, _threads(params):
+                with (
+                    durable.durable_unit_scope(),
+                    _loops.tallying(ctx.usage, spent.incr),
+                    watched as found,
+                    _threads(params),
+                ):
                     work = self.operation.handler(params)
                     result = await (_on_thread(work) if is_tool and _is_blocking(params) else work)
             except Exception as error:
@@ -421,6 +426,8 @@ class _Step:
                     if not kind.streaming:
                         loop.emit(reply.text or "")
             dumped: Any = codec.dump(result)
+            if is_tool:
+                dumped |= found
             if is_tool and "result" in dumped:  # The model sees aliases, which the codec drops.
                 dumped["result"] = _adapter(type(result)).dump_python(result, mode="json", by_alias=True)["result"]
                 if has_tool_hooks(ctx) and repr(codec.load(dumped).result) != repr(result.result):
@@ -439,6 +446,8 @@ class _Step:
             if loop.given and loop.given.count != turn:  # The requests have got the times of another turn.
                 _restore_requests(loop, ctx)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
+        if is_tool and spent is None:
+            _loops.check_skipped_tool(params.name, stored)
         if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
             ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
             added += skipped
@@ -482,6 +491,14 @@ def _threads(params: object) -> Iterator[None]:
         if scope and is_cut_for_good(scope):
             threads.warn_at_end(scope, params.name)
         raise
+
+
+def _timeout_s(params: object) -> float | None:
+    """Return Pydantic AI's own timeout for a tool call. That of a tool overrides that of its toolset."""
+    tool: Any = getattr(params, "tool", None) or params
+    return getattr(getattr(tool, "tool_def", None), "timeout", None) or getattr(
+        getattr(tool, "toolset", None), "timeout", None
+    )
 
 
 def _is_blocking(params: object) -> bool:

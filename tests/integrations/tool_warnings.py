@@ -1,0 +1,49 @@
+"""A run's warnings about a tool's lost change to the context, and about its lost question."""
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tests.integrations.durable_scenario import simulate
+from tests.integrations.loop_checks import PROGRAM, execute, replayed, take_time
+
+
+class ToolWarnings:
+    async def call(self, tool, context=None, timeout_s=None):
+        """Run an agent that calls this tool once, with the framework's own timeout."""
+        raise NotImplementedError
+
+    @pytest.mark.parametrize("items", [[], [30]])
+    def test_a_replay_warns_if_it_skips_a_change_to_the_context(self, items):
+        async def body(_agent):
+            cart = []
+
+            async def add() -> None:
+                cart.extend(items)
+
+            await self.call(add, cart)
+
+        execute(body)
+        assert ["during the tool 'add'" in each for each in PROGRAM["warnings"]] == [True] * len(items)
+
+    @pytest.mark.parametrize("is_answered", [False, True])
+    def test_a_timeout_warns_if_it_cuts_off_a_question(self, is_answered):
+        async def ask() -> None:
+            await tallystick.current_run().agent.ask("Pay?")
+            await asyncio.sleep(10)
+
+        async def scenario(cluster, client):
+            async with client.worker(replayed):
+                run = await client.agent("ann").start(replayed)
+                await cluster.sleep(2)
+                if is_answered:
+                    await client.answer((await anext(client.questions())).id, value=True)
+                await run.result(timeout_s=60)
+            return (await run.info()).warnings
+
+        async def body(_agent):
+            await asyncio.gather(self.call(ask, timeout_s=4), take_time(9))  # The step keeps the run on its worker.
+
+        PROGRAM["body"] = body
+        assert ["before its question was answered" in each for each in simulate(scenario)] == [True] * (not is_answered)
