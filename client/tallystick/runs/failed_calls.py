@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterable
 from contextlib import suppress
+from typing import Final
 
 from tallystick._model.json import JSON
 from tallystick.errors import TallystickError
 from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
-from tallystick.runs.failures import EFFECT_AFTER, Failure
+from tallystick.runs.failures import EFFECT_AFTER, FALLBACK_IN, Failure
 from tallystick.runs.identity import CHILD, function_in
 from tallystick.runs.notes import FAILURE, WAIT, Note
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
+
+FALLBACK_WARNING: Final = (
+    "step {} has failed after it had handled the error of a call and done further work. Another attempt repeats that "
+    "call, so check whether both the call and a fallback for it have happened"
+)
 
 logger = logging.getLogger(__name__)
 
@@ -80,13 +87,26 @@ def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
     elif forgotten and not scope.inside:
         text = "the run of agent %s ended with its own %s, so its next execution tries its %d failed calls again"
         logger.warning(text, scope.run.agent[1], type(error).__name__, len(forgotten))
-    return [note for failure in forgotten for note in failure.notes]
+    notes = [note for failure in forgotten for note in failure.notes]
+    if step := fallback_among(notes):
+        scope.failures.fallback_in = step
+        if not scope.inside:
+            pitfalls.warn_once(FALLBACK_WARNING.format(step))
+    return notes
 
 
-def warn_if_cleaned_up(call: Call) -> None:
+def fallback_among(forgotten: Iterable[Note]) -> str:
+    """Return the name of a failed step that may repeat a call beside its fallback when it is tried again, or ""."""
+    return next((note.value[FALLBACK_IN] for note in forgotten if FALLBACK_IN in note.value), "")
+
+
+def warn_before_attempt(call: Call) -> None:
     """Check a step that gets another attempt. That attempt finds the results of the inner steps, even undone ones."""
+    notes = call.caller.scope.run.replay.notes
+    if step := call.cleanups.get(FALLBACK_IN):
+        notes.warn(FALLBACK_WARNING.format(step))
     if cleanup := call.cleanups.get(EFFECT_AFTER):
-        call.caller.scope.run.replay.notes.warn(
+        notes.warn(
             f"step {call.label} is tried again, although it has called {cleanup} after its error. If that has undone "
             "earlier steps, they aren't made again, so check the result. End such a step with GiveUp, or move its "
             "cleanup into the code that calls it"
@@ -98,10 +118,7 @@ def _check_next_attempt(scope: Scope, error: Exception, forgotten: list[Failure]
     step, failures = function_in(scope.inside), scope.failures
     kept = failures.replaced(error, by_own_errors=True)
     if not kept.isdisjoint(forgotten) or any(map(failures.is_passed, forgotten)):
-        scope.run.replay.notes.warn(
-            f"step {step} has failed after it had handled the error of a call and done further work. Another "
-            "attempt repeats that call, so check whether both the call and a fallback for it have happened"
-        )
+        failures.fallback_in = step
     elif kept - failures.replaced(error, by_own_errors=False):
         pitfalls.warn_once(
             f"step {step} has raised a new error in an `except` block that had done work, so its attempts don't "

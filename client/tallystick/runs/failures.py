@@ -26,6 +26,8 @@ EFFECT_AFTER: Final = "cleanup"
 """The field of a stored failure that names an effect which has followed its error."""
 STEP_AFTER: Final = "step_after"
 """The same for any step, since nobody can know whether a step without a key is an effect."""
+FALLBACK_IN: Final = "fallback_in"
+"""The same for a step whose next attempt repeats a call that a fallback may have replaced."""
 
 _TASKS_OF_HANDLERS: Final = 1000
 """A scope remembers this many of the newest tasks that `except` and `finally` blocks have started."""
@@ -65,6 +67,8 @@ class Failures:
         self.has_ended = False
         self.interruption: TimeoutError | None = None
         """asyncio's error, if the time limit of its step has cancelled the code. The step then raises another one."""
+        self.fallback_in = ""
+        """The name of its step, or of one inside it, if `FALLBACK_IN` applies to that."""
         self.on_their_way: dict[str, Note] = {}
         """By name, the stored failures that wait for their turn to be raised in this replay."""
         self._raised: list[Failure] = []
@@ -115,7 +119,7 @@ class Failures:
     def cleanups(self, error: BaseException) -> dict[str, str]:
         """Name the calls that were made while this error was on its way out, as a saga's are, also in failed steps.
 
-        The keys are `EFFECT_AFTER` and `STEP_AFTER`. Each is left out if there was no such call.
+        The keys are `EFFECT_AFTER`, `STEP_AFTER` and `FALLBACK_IN`. Each is left out if there was no such call.
         """
         error = self.interruption or error
         chain, failures = {id(each) for each in self.chain(error)}, self._failures_in(error)
@@ -123,7 +127,7 @@ class Failures:
         known = [calls for handled, calls in self._tasks_of_handlers.copy() if id(handled) in chain]
         since = min([self._calls, *known, *(failure.calls_before for failure in failures)])
         notes = [note for failure in self._raised if failure in failures for note in failure.notes]
-        found = {}
+        found = {FALLBACK_IN: self.fallback_in} if self.fallback_in else {}
         for kind, last in ((EFFECT_AFTER, self._last_effects), (STEP_AFTER, self._last_steps)):
             labels = [label for key, (_, calls, label) in last.items() if key in chain or calls > since]
             labels += [note.value[kind] for note in notes if kind in note.value]

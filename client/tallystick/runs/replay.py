@@ -48,7 +48,7 @@ from tallystick.runs.contestants import (
 from tallystick.runs.divergence import Divergence
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
-from tallystick.runs.failed_calls import replayed_error, store_failure, to_try_again, warn_if_cleaned_up
+from tallystick.runs.failed_calls import replayed_error, store_failure, to_try_again, warn_before_attempt
 from tallystick.runs.failures import cancels_of_task, is_own_cancel
 from tallystick.runs.former_calls import find_former, find_respelled
 from tallystick.runs.identity import (
@@ -500,7 +500,7 @@ class Replay:
                 if pause_s is None:
                     raise
                 what = error_line(error, self.guard)
-            warn_if_cleaned_up(call)
+            warn_before_attempt(call)
             await (self.control.pause(call, number, what, pause_s) if self.control else asyncio.sleep(pause_s))
             call.has_paused = True
         raise AssertionError("the last attempt returns or raises")

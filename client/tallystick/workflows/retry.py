@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from tallystick._model.json import JSON
 from tallystick.runs.dry_runs import is_dry_run
+from tallystick.runs.failed_calls import FALLBACK_WARNING, fallback_among
 from tallystick.runs.failures import EFFECT_AFTER, STEP_AFTER, Failure
 from tallystick.runs.notes import FAILURE, Note
 from tallystick.runs.retry import GiveUp
@@ -44,6 +45,8 @@ class Retry:
             replaced = failures.replaced(error, by_own_errors=True)
             self._warn_of_failure(may_repeat_call=not replaced.isdisjoint(repeated))
             notes = self._to_forget(error, repeated, replaced)
+            if step := fallback_among(notes):
+                self._replay.notes.warn(FALLBACK_WARNING.format(step))
             fields["forget"] = [*self._replay.notes.drop(notes)]
             self._replay.after_error(self._scope).note_calls(notes)
             fields |= await self._children.that_ended(repeated)

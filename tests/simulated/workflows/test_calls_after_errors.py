@@ -671,3 +671,25 @@ async def test_a_step_warns_if_its_next_attempt_repeats_a_call_that_an_effect_ha
     async with client.worker(body):
         await has_status(run := await client.agent("a").start(body), "done")
     assert ["both the call and a fallback" in each for each in (await run.info()).warnings] == [True]
+
+
+@tallystick.step(attempts=1)
+async def pays_only_once():
+    with suppress(ConnectionError):
+        await by_keyed_way("card")
+    await by_keyed_way("wallet")
+    raise ValueError
+
+
+@pytest.mark.parametrize("status", ["done", "failed"])
+@simulated()
+async def test_a_last_attempt_has_that_warning_only_if_a_retry_would_repeat_it(cluster, client, status):
+    @tallystick.workflow(name="pays-only-once")
+    async def body(agent, status):
+        with suppress(ValueError if status == "done" else ()):
+            await pays_only_once()
+
+    mend("wallet")
+    async with client.worker(body):
+        await has_status(run := await client.agent("a").start(body, status), status)
+    assert ["a fallback for it" in each for each in (await run.info()).warnings] == [True] * (status == "failed")
