@@ -70,15 +70,13 @@ class ReplacedSteps:
             new = self._stored.get(name)
             self._turns.append(_Replacement(old, name, (new and new.seq) or math.inf))
 
-    async def check_effect(self, call: Call, *, has_diverged: bool) -> None:
-        """Before a new effect, hold the run or warn if an effect or an approval has followed a replaced step.
-
-        Args:
-            has_diverged: `Divergence` has dealt with the stored effects that this one may repeat.
-        """
-        root = call.caller.scope.chain[0]
+    async def check_effect(self, call: Call) -> None:
+        """Before a new effect, hold the run or warn if an effect or an approval has followed a replaced step."""
+        root, divergence = call.caller.scope.chain[0], self._replay.divergence
         if not self._has_changes or self._checked.get(call.label) == (state := self._state()):
             return
+        if (has_diverged := divergence.has_noted(call)) and not divergence.is_strict:
+            return  # The run has a warning about this call.
         if call.is_kept:
             await self._accept(root)
         elif answers := await self._after_other_tasks(partial(self._used_answers, root)):
@@ -135,7 +133,12 @@ class ReplacedSteps:
         root = call.caller.scope.chain[0]
         changed = ", ".join(sorted({each.old.label for each in await self._undecided(root)}))
         problem = f"a changed call of {changed} has returned another result, and it now calls {call.label} {how}"
-        decision = await self._decide(call, replace(stored, can_be_kept=False), problem)
+        await cast("Control", self._replay.control).admit(call)  # A cancel may have come during the search.
+        self._replay.divergence.checked.add(call)  # A decision then applies even if the arguments change again.
+        try:
+            decision = await self._decide(call, replace(stored, can_be_kept=False), problem)
+        finally:
+            self._replay.divergence.checked.remove(call)
         await self._accept(root, [decision.hold] if decision else [])
 
     async def _undecided(self, root: Scope) -> list[_Replacement]:

@@ -485,7 +485,7 @@ class Replay:
             await self._look_up(call)
             if self.control:
                 await self.control.admit(call)
-        await self.replaced_steps.check_effect(call, has_diverged=self.divergence.has_noted(call))
+        await self.replaced_steps.check_effect(call)
         for each in () if call.has_outcome else call.contestants:
             each.set_turn(call.key, math.inf)
 

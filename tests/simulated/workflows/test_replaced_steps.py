@@ -163,6 +163,21 @@ async def test_an_approval_that_the_replay_has_used_holds_the_next_effect(cluste
     assert (sent(), (await run.info()).warnings) == (["voucher new" if repeats else "voucher old"], ())
 
 
+@simulated()
+async def test_repeat_applies_although_the_held_call_has_changed_again(cluster, client):
+    async with client.worker(sends_later):
+        run = await client.agent("a").start(sends_later, "write")
+        await answer(client)
+        await has_status(run, "waiting")
+        happened.append("new prompt")
+        await client.agent("a").send("now")
+        await is_held(run)
+        happened.append("newest prompt")
+        await run.resolve("repeat")
+        await run.result(timeout_s=600)
+    assert sent() == ["voucher newest"]
+
+
 @tallystick.workflow(strict=True)
 async def asks_twice(agent):
     await marks_approved(agent, draft := await write(prompt()))
