@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import tallystick
+from tallystick.integrations._loop_inputs import LoopInput
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.inserted_turns import approve_all
 from tests.integrations.loop_checks import PROGRAM, replayed
@@ -250,4 +251,21 @@ class ShiftedTurns:
             await client.agent("ann").send("go on")
             await (is_held(run) if adds_step else run.result(timeout_s=60))
 
+        with_worker(scenario)
+
+    @pytest.mark.parametrize("flags", ["", "01"])
+    def test_a_turn_that_was_stored_with_flags_says_nothing_about_its_tasks(self, flags, monkeypatch):
+        async def body(agent):
+            if code.prompt == "new":
+                await asyncio.gather(think("added"))
+            [answer] = await asyncio.gather(self.say(agent, worded("A"), "turn"))
+            await agent.receive()
+            return answer
+
+        async def scenario(_cluster, client):
+            run = await deploy_during(client, body)
+            await client.agent("ann").send("go on")
+            assert await run.result(timeout_s=60) == "done: A"
+
+        monkeypatch.setattr(LoopInput, "to_store", property(lambda given: f"{given.digest}/{flags}"))
         with_worker(scenario)

@@ -43,6 +43,7 @@ NEW_TURN: Final = "answer `repeat`. That begins a new turn, and a later call wit
 _WITHOUT_KEY: Final = "and no key says that it is the same turn"
 _AFTER_NEW_CALL: Final = "after a call that is new or has changed"
 _REPAIRED: Final = "in a turn that had failed"
+_ONE_KEEP: Final = ". If you have only reworded its prompts, one `keep` covers its later stored turns too"
 
 
 class LoopInput:
@@ -94,8 +95,8 @@ class LoopInput:
 
     @property
     def to_store(self) -> str:
-        """The digest of its input, and how many children of each task around it were running."""
-        return "/".join([self.digest, *(str(each.others) for each in self._around)])
+        """The digest of its input, and how many children of each task around it were running, for `_others_in`."""
+        return "/".join([self.digest, *(str(float(each.others)) for each in self._around)])
 
     def add(self, details: object) -> None:
         """Take what else the loop was given, such as instructions. Call this before its first call."""
@@ -170,8 +171,11 @@ class LoopInput:
         turn, series = self._first_call(label, place), self._series
         if turn and self._is_replayed(turn) and await self._has_other_input(turn):
             await self._diverge(turn, place, _AFTER_NEW_CALL)
-        elif turn and self._is_repaired(turn):
-            await self._diverge(turn, place, _REPAIRED)
+        elif turn and (failed := self._retried_failure(turn)):
+            if failed.value["text"] != self._text:
+                await self._diverge(turn, place, _REPAIRED)
+            else:
+                self._replay.notes.withdraw([failed])
         elif series and (series.has_changed(self.count, "prompt") or series.has_changed(self.count, "context")):
             await self._check_without_key(series, label, place)
         elif not turn and self.count > 0 and (displaced := self._displaced_effects(label, place)):
@@ -182,7 +186,8 @@ class LoopInput:
         if series.is_reworded or not (turn and await self._has_outcome(turn)):
             series.renew(self._scope, self.count)
         elif series.has_changed(self.count, "prompt"):
-            await self._diverge(turn, place, _WITHOUT_KEY)
+            if await self._diverge(turn, place, _WITHOUT_KEY, _ONE_KEEP):
+                series.is_reworded = True
         else:  # A context often has values that mean nothing for the turn, such as a token that has been replaced.
             self._replay.notes.warn(
                 f"a replay gives a stored turn of agent {self._name!r} another context or other dependencies. If they "
@@ -191,18 +196,15 @@ class LoopInput:
 
     async def _has_outcome(self, turn: StoredCall) -> bool:
         """An earlier attempt at the step around the loop may have stored it in this execution."""
-        if self._is_replayed(turn) or not self._scope.inside:
-            return self._is_replayed(turn)
-        found = await self._replay.log.find(turn.name)
+        if self._is_replayed(turn):
+            return True
+        found = await self._replay.log.find(turn.name) if self._scope.inside else None
         return found is not None and found.is_completed
 
-    def _is_repaired(self, turn: StoredCall) -> bool:
+    def _retried_failure(self, turn: StoredCall) -> Note | None:
+        """Return the note of `note_failure` if the run has been retried since."""
         failed = self._replay.notes.get(BEGUN, _failed_key(turn.name))
-        if failed is None or failed.value["retries"] == self._replay.retries:
-            return False
-        if failed.value["text"] == self._text:
-            self._replay.notes.withdraw([failed])
-        return bool(failed.value["text"] != self._text)
+        return failed if failed and failed.value["retries"] != self._replay.retries else None
 
     def _displaced_effects(self, label: str, place: JSON) -> dict[StoredCall, Displaced]:
         """Return the displaced turns that have made effects. Once the code has passed a later wait, none is its own."""
@@ -219,7 +221,8 @@ class LoopInput:
         call = Call(self._scope.caller(), label, "", name=name, key=digest_of(name))
         if decision := await self._decide(call, [*displaced], problem):
             if decision.keeps or decision.is_named:
-                self._withdraw_input()
+                if self._series:
+                    self._series.withdraw(self._scope, self.count)
                 await self._apply(decision, displaced, place)
             else:
                 self._moves.displace(self._position, Inputs(), decision.hold)
@@ -228,17 +231,12 @@ class LoopInput:
 
     async def _decide(self, call: Call, passed: list[StoredCall], problem: str) -> Decision | None:
         """Ask about a new turn. While it is held before its first call, its input mustn't count as a stored one."""
-        decide, note = self._replay.divergence.decide, self._withdraw_input()
+        decide = self._replay.divergence.decide
+        note = self._series.withdraw(self._scope, self.count) if self._series else None
         decision = await decide(call, passed, problem) if decide else None
         if note:
             self._replay.notes.add(BEGUN, note.key, note.value)
         return decision
-
-    def _withdraw_input(self) -> Note | None:
-        notes = self._replay.notes
-        if note := None if self.id[1] else notes.get(BEGUN, digest_of([self._scope.id, self.id[0], self.count])):
-            notes.withdraw([note])
-        return note
 
     async def repeat(self, turn: StoredCall, place: JSON, decision: Decision) -> None:
         """Make the loop a new turn, instead of the one whose first call is stored at this place.
@@ -277,39 +275,38 @@ class LoopInput:
         may_have_passed = not kept and replay.stored.may_have_unasked_before(scope, turn.seq)
         if not (follows_new_call or has_newer or may_have_passed):
             return False
-        stored, *others = (await self._origin_of(turn)).turn_input.split("/")
-        if stored in ("", self.digest) or (kept and kept.value["input"] == self.digest):
+        origin = await self._origin_of(turn)
+        if _inputs_in(origin).whole in ("", self.digest) or (kept and kept.value["input"] == self.digest):
             return False
-        follows_new_call |= any(seq > since_seq for seq in map(Subtree.settled_seq, self._around, map(float, others)))
+        follows_new_call |= any(seq > since_seq for seq in map(Subtree.settled_seq, self._around, _others_in(origin)))
         return follows_new_call or (may_have_passed and await self._has_passed_step(turn))
 
-    async def _diverge(self, turn: StoredCall, place: JSON, when: str) -> None:
+    async def _diverge(self, turn: StoredCall, place: JSON, when: str, hint: str = "") -> bool:
+        """Hold the run or warn. Return whether a person has answered `keep`."""
         notes, decide, key = self._replay.notes, self._replay.divergence.decide, _kept_key(turn)
         problem = (
             f"it gives agent {self._name!r} another input than before, {when}. The agent's stored replies, "
             "tool calls and approvals belong to the earlier input"
         )
-        advice = f"Unless both inputs mean the same, {NEW_TURN}{self.caveat}"
+        advice = f"Unless both inputs mean the same, {NEW_TURN}{self.caveat}{hint}"
         inputs = _inputs_in(await self._origin_of(turn))
         if inputs.whole == self.digest:
             advice = f"Both inputs look equal, but the stored turn seems to be that of a later item. {advice}"
         elif inputs.prompt == self._prompt:
             advice = f"Only its history, instructions or settings differ, and not its prompt or context. {advice}"
-        if when == _WITHOUT_KEY:
-            advice += ". If you have only reworded its prompts, one `keep` covers its later stored turns too"
         displaced = self._displaced(turn.label, place)
         if inputs.prompt == self._prompt:
             displaced = {first: each for first, each in displaced.items() if each.inputs.prompt == self._prompt}
         advice += _advice_on(displaced) if displaced else ""
         call = Call(self._scope.caller(), turn.label, "", name=turn.name, key=key)
-        if not (decide and (decision := await decide(call, [turn, *displaced], f"{problem}. {advice}"))):
+        decision = await decide(call, [turn, *displaced], f"{problem}. {advice}") if decide else None
+        if not decision:
             notes.warn(f"a run goes another way in its replay: {problem}, and the run uses them", key)
         else:
             await self._apply(decision, displaced, place)
-            if self._series and decision.keeps and when == _WITHOUT_KEY:
-                self._series.is_reworded = True
         if not is_dry_run():
             await notes.write()
+        return bool(decision and decision.keeps)
 
     async def _apply(self, decision: Decision, displaced: dict[StoredCall, Displaced], place: JSON) -> None:
         if chosen := displaced.get(turn := decision.stored):
@@ -401,6 +398,12 @@ def _advice_on(displaced: Iterable[StoredCall]) -> str:
 
 def _inputs_in(origin: Origin) -> Inputs:
     return Inputs(origin.turn_input.partition("/")[0], origin.identity.partition("/")[2])
+
+
+def _others_in(origin: Origin) -> list[float]:
+    """Return the counts of `to_store`. An earlier format has a string of the flags 0 and 1 there, and no counts."""
+    counts = origin.turn_input.partition("/")[2]
+    return [float(each) for each in counts.split("/")] if counts.strip("01") else []
 
 
 def _best_fit(given: Inputs, own: Inputs, offered: list[Displaced]) -> Displaced | None:

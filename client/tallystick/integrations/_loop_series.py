@@ -10,7 +10,7 @@ from weakref import ref
 from tallystick._model.digests import digest_of
 from tallystick.integrations._loop_moves import Moves
 from tallystick.runs.contestants import Contestant
-from tallystick.runs.notes import BEGUN
+from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.scope import Scope
 
 
@@ -36,7 +36,7 @@ class Series:
         self._changed: dict[str, list[int]] = {}
         """By a digest, the counts of the stored loops that have got it, until a note lists them."""
         for counts in (count_from(1), count_from(-1, -1)):
-            while note := scope.run.replay.notes.get(BEGUN, digest_of([scope.id, name, count := next(counts)])):
+            while note := scope.run.replay.notes.get(BEGUN, self._key(scope, count := next(counts))):
                 self._stored[count] = note.value["given"]
                 self._shared.update((each, digest) for each, digest in note.value.get("shared", ()))
                 for digest in self._stored[count].values():
@@ -88,8 +88,17 @@ class Series:
             self._unmatched[self._stored[count].get(topic, "")].discard(count)
             self._note(scope, count, topic, digest)
 
+    def withdraw(self, scope: Scope, count: int) -> Note | None:
+        """Withdraw the note of what a loop was given, and return it."""
+        if note := scope.run.replay.notes.get(BEGUN, self._key(scope, count)):
+            scope.run.replay.notes.withdraw([note])
+        return note
+
+    def _key(self, scope: Scope, count: int) -> str:
+        return digest_of([scope.id, self._name, count])
+
     def _note(self, scope: Scope, count: int, topic: str, digest: str) -> None:
-        notes, key = scope.run.replay.notes, digest_of([scope.id, self._name, count])
+        notes, key = scope.run.replay.notes, self._key(scope, count)
         noted = note.value if (note := notes.get(BEGUN, key)) else {}
         value: dict[str, Any] = {"given": {**noted.get("given", {}), topic: digest}}
         if shared := [*noted.get("shared", ()), *([each, digest] for each in self._changed.pop(digest, ()))]:
