@@ -261,7 +261,9 @@ class DurableScenario:
         async def scenario(cluster, client):
             async with client.worker(overdue):
                 await has_status(run := await client.agent("ann").start(overdue), "waiting")
+            instructions = world.prompt
             await self._decide(client, run, approves=True)
+            world.prompt = instructions  # Other instructions have a warning of their own.
             if asks_in_tool:
                 world.question_id = "sure"
             else:

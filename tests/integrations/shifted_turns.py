@@ -48,6 +48,23 @@ def with_worker(scenario):
     simulate(working)
 
 
+def check_skipped_item(refund, *, is_skipped):
+    """`refund(agent, item)` runs a turn that has the prompt "R". A deploy may drop the item whose approval is open."""
+
+    async def body(agent):
+        for item in ["bob"] if is_skipped and code.prompt == "new" else ["ann", "bob"]:
+            await refund(agent, item)
+
+    async def scenario(cluster, client):
+        run = await deploy_during(client, body)
+        for _ in range(1 if is_skipped else 2):
+            await approve_all(cluster, client)
+        await run.result(timeout_s=60)
+        assert ["has got the wrong turn" in each for each in (await run.info()).warnings] == [True] * is_skipped
+
+    with_worker(scenario)
+
+
 @pytest.mark.slow
 class ShiftedTurns:
     """A letter in either case pays the code of its capital. A subclass has `conversation` and `say`."""

@@ -1,6 +1,7 @@
 """Notice that a stored turn of a framework's agent has got an input that may mean something else.
 
 A turn without a key is found by its count, so another prompt may be that of another item. A strict run is held for it.
+Other instructions or another history only give it a warning, since nothing tells another item from another wording.
 
 A turn with a key may get any input, and every turn may get other instructions. But if these change after a new or
 changed call, that call may have chosen another order or customer, so the run is held too. A call in a child task or a
@@ -15,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import math
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Final, cast
 
@@ -86,6 +87,8 @@ class LoopInput:
         self._around = tasks_around(scope)
         self._topics: dict[str, object] = {}
         self._lock, self._is_checked = asyncio.Lock(), False
+        self._is_explained = False
+        """A hold, a decision or a warning already covers the change of its input."""
         self._add_topic("prompt", None)
 
     @property
@@ -161,6 +164,26 @@ class LoopInput:
                 self._report_replaced_turn(label, place)
             self._is_checked = True
 
+    async def check_background(self, label: str, place: JSON, background: Mapping[str, object]) -> None:
+        """Warn if a turn without a key gets this call's stored outcome for other instructions or another history."""
+        if not self._series or self._is_cancelled or is_dry_run():
+            return
+        turn = self._replay.stored.get(self._name_at(label, place, self.count))
+        for topic, value in background.items():
+            self._series.add_unordered(self._scope, self.count, topic, digest_of(repr(value)))
+            if self._series.has_changed(self.count, topic):
+                with self._calling():
+                    if turn and not self._is_explained and await self._has_outcome(turn):
+                        self._warn_of_other("other instructions, or another history or config")
+                    else:
+                        self._series.renew(self._scope, self.count, only=topic)
+
+    def _warn_of_other(self, what: str) -> None:
+        self._replay.notes.warn(
+            f"a replay gives a stored turn of agent {self._name!r} {what}. If they stand for another item, that item "
+            "has got the wrong turn. Give each turn a key that names its item"
+        )
+
     def _report_replaced_turn(self, label: str, place: JSON) -> None:
         for each in self._moves.displaced if self.count < 0 and not self._scope.inside else ():
             old = self._replay.stored.get(self._name_at(label, place, each.turn))
@@ -183,16 +206,14 @@ class LoopInput:
 
     async def _check_without_key(self, series: Series, label: str, place: JSON) -> None:
         turn = self._replay.stored.get(self._name_at(label, place, self.count))
+        self._is_explained = True
         if series.is_reworded or not (turn and await self._has_outcome(turn)):
             series.renew(self._scope, self.count)
         elif series.has_changed(self.count, "prompt"):
             if await self._diverge(turn, place, _WITHOUT_KEY, _ONE_KEEP):
                 series.is_reworded = True
         else:  # A context often has values that mean nothing for the turn, such as a token that has been replaced.
-            self._replay.notes.warn(
-                f"a replay gives a stored turn of agent {self._name!r} another context or other dependencies. If they "
-                "stand for another item, that item has got the wrong turn. Give each turn a key that names its item"
-            )
+            self._warn_of_other("another context or other dependencies")
 
     async def _has_outcome(self, turn: StoredCall) -> bool:
         """An earlier attempt at the step around the loop may have stored it in this execution."""
@@ -284,6 +305,7 @@ class LoopInput:
     async def _diverge(self, turn: StoredCall, place: JSON, when: str, hint: str = "") -> bool:
         """Hold the run or warn. Return whether a person has answered `keep`."""
         notes, decide, key = self._replay.notes, self._replay.divergence.decide, _kept_key(turn)
+        self._is_explained = True
         problem = (
             f"it gives agent {self._name!r} another input than before, {when}. The agent's stored replies, "
             "tool calls and approvals belong to the earlier input"
@@ -313,6 +335,7 @@ class LoopInput:
             self._moves.insert(self._position, chosen, self._marks(chosen))
             self._take_turn()
         if decision.keeps:
+            self._is_explained = True
             settled = [decision.hold, self._replay.notes.get(BEGUN, _failed_key(turn.name))]
             self._replay.notes.replace(BEGUN, _kept_key(turn), {"input": self.digest}, filter(None, settled))
             if self._series:

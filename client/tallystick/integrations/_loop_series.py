@@ -70,21 +70,22 @@ class Series:
             self._other_inputs[count][topic] = digest
         return False
 
-    def add_context(self, scope: Scope, count: int, digest: str) -> None:
-        """Take the context of a loop. Many loops have equal ones, so it says nothing about their order."""
-        self._other_inputs[count].pop("context", None)
-        if count not in self._stored:
-            self._note(scope, count, "context", digest)
-        elif self._stored[count].get("context", digest) != digest:
-            self._other_inputs[count]["context"] = digest
+    def add_unordered(self, scope: Scope, count: int, topic: str, digest: str) -> None:
+        """Take the context or the background of a loop. Many have equal ones, so it says nothing about their order."""
+        self._other_inputs[count].pop(topic, None)
+        if topic not in self._stored.get(count, ()):
+            self._note(scope, count, topic, digest)
+        elif self._stored[count][topic] != digest:
+            self._other_inputs[count][topic] = digest
 
     def has_changed(self, count: int, topic: str) -> bool:
-        """Return whether this execution has given a stored loop another prompt or context."""
+        """Return whether this execution has given a stored loop another prompt, context or background."""
         return topic in self._other_inputs.get(count, ())
 
-    def renew(self, scope: Scope, count: int) -> None:
-        """Let a stored loop belong to the input that this execution has given it."""
-        for topic, digest in self._other_inputs.pop(count, {}).items():
+    def renew(self, scope: Scope, count: int, *, only: str = "") -> None:
+        """Let a stored loop belong to the input that this execution has given it, or to only one topic of that."""
+        for topic in [only] if only else [*self._other_inputs[count]]:
+            digest = self._other_inputs[count].pop(topic)
             self._unmatched[self._stored[count].get(topic, "")].discard(count)
             self._note(scope, count, topic, digest)
 

@@ -260,6 +260,7 @@ class Loop:
         only_asks: bool = False,
         is_blocking: bool = False,
         on_outcome: Callable[[Any], None] | None = None,
+        background: Mapping[str, object] | None = None,
     ) -> Any:
         """Return the result of `body`, as a step. Calls with the same label and place are counted.
 
@@ -271,11 +272,14 @@ class Loop:
             only_asks: `body` asks a question for the framework, and does nothing else.
             is_blocking: the tool is a plain function, which may finish after the run's cancel.
             on_outcome: gets the result whenever it becomes known, even if a cancel then keeps it from the caller.
+            background: by stored topics, the turn's instructions and history, at the first call that uses them.
         """
         outer, cut = _scope(), asyncio.Event()
         if self.given and not self._labels:
             await self.find_turn(label, place)
             await self.given.check(label, place)
+        if self.given and background:
+            await self.given.check_background(label, place, background)
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
         given = None if self._labels else self.given
         if not (self._labels or self.has_begun(label, place)):
@@ -589,7 +593,7 @@ def open_loop(
                 advice = f"If its step or tool reads a list that can change, read that in a step of its own. {advice}"
             raise refusal(f"in another order than before{since}", advice)
         if series and count and topic == "prompt":
-            series.add_context(scope, count, digest_of(outlined))
+            series.add_unordered(scope, count, "context", digest_of(outlined))
 
     if (overlaps := (scope, digest) in _open_loops) or (scope.asked_done and not key):
         raise refusal("twice at the same time" if overlaps else "after a call of done()")

@@ -1,9 +1,11 @@
 """Turns that a deploy or a retry gives to another call."""
 
+import pytest
+
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import pay
 from tests.integrations.langgraph import test_run_graph
-from tests.integrations.shifted_turns import ShiftedTurns
+from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item
 
 
 class TestGraph(ShiftedTurns):
@@ -12,3 +14,12 @@ class TestGraph(ShiftedTurns):
     async def say(self, agent, text, key=None):
         test_run_graph.deploy(graph := test_run_graph.own_agent(pay, test_run_graph.refund))
         return (await run_graph(agent, graph, {"messages": [("user", text)]}, key=key))["messages"][-1].text
+
+    @pytest.mark.parametrize("is_skipped", [True, False])
+    @pytest.mark.parametrize("where", ["thread_id", "customer"])
+    def test_an_item_outside_the_prompt_gets_a_skipped_turn_only_with_a_warning(self, where, is_skipped):
+        async def refund(agent, item):
+            test_run_graph.deploy(graph := test_run_graph.own_agent(pay, test_run_graph.refund))
+            await run_graph(agent, graph, {"messages": [("user", "R")]}, {"configurable": {where: item}})
+
+        check_skipped_item(refund, is_skipped=is_skipped)

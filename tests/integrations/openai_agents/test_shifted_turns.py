@@ -1,8 +1,10 @@
 """Turns that a deploy or a retry gives to another call."""
 
+import pytest
+
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent
 from tests.integrations.openai_agents import test_durable
-from tests.integrations.shifted_turns import ShiftedTurns
+from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item
 
 
 class TestSession(ShiftedTurns):
@@ -11,3 +13,13 @@ class TestSession(ShiftedTurns):
     async def say(self, agent, text, key=None):
         session = TallystickSessions(agent.client).session("ann")
         return (await run_agent(test_durable.bot(), text, session=session, key=key)).final_output
+
+    @pytest.mark.parametrize("is_skipped", [True, False])
+    @pytest.mark.parametrize("where", ["text", "function", "session"])
+    def test_an_item_outside_the_prompt_gets_a_skipped_turn_only_with_a_warning(self, where, is_skipped):
+        async def refund(agent, item):
+            bot = test_durable.bot().clone(instructions={"text": item, "function": lambda _ctx, _bot: item}.get(where))
+            session = TallystickSessions(agent.client).session(item if where == "session" else "all")
+            await run_agent(bot, "R", session=session)
+
+        check_skipped_item(refund, is_skipped=is_skipped)

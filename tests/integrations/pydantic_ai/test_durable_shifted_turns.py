@@ -3,14 +3,14 @@
 from contextlib import nullcontext
 
 import pytest
-from pydantic_ai import Tool
+from pydantic_ai import ModelRequest, Tool
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore
 from tests.integrations.durable_scenario import pay, world
-from tests.integrations.loop_checks import execute
+from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.pydantic_ai import test_durable
-from tests.integrations.shifted_turns import ShiftedTurns
+from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item
 
 
 class TestTurn(ShiftedTurns):
@@ -22,6 +22,20 @@ class TestTurn(ShiftedTurns):
             result = await test_durable.bot().run(text, conversation=conversation, metadata={"tallystick_key": key})
             await store.save(result)
         return result.output
+
+    @pytest.mark.parametrize("is_skipped", [True, False])
+    @pytest.mark.parametrize("where", ["instructions", "message_history"])
+    def test_an_item_outside_the_prompt_gets_a_skipped_turn_only_with_a_warning(self, where, is_skipped):
+        async def refund(_agent, item):
+            given = item if where == "instructions" else [ModelRequest.user_text_prompt(item)]
+            await test_durable.bot().run("R", **{where: given})
+
+        check_skipped_item(refund, is_skipped=is_skipped)
+
+    @pytest.mark.parametrize("key", [None, "turn"])
+    def test_reworded_instructions_hold_no_run_and_a_key_avoids_the_warning(self, key):
+        execute(lambda agent: self.say(agent, "R", key), [True], lambda: setattr(world, "prompt", "Be kind."))
+        assert (len(world.bank), len(PROGRAM["warnings"])) == (1, 0 if key else 1)
 
 
 @pytest.mark.slow

@@ -211,7 +211,7 @@ async def run_graph(
         loop.check_order([thread_id, graph.get_name(), sorted(graph.nodes), outline(context), outline(own)])
         is_single_use = loop.is_subagent and chosen is None
         turn = _Turn(scope, loop, graph, saver, options, config, context, is_single_use=is_single_use)
-        return await turn.run(thread_id, input)
+        return await turn.run(thread_id, input, background={"conversation": thread_id, "config": outline(own)})
 
 
 class _Asked(TypedDict):
@@ -289,16 +289,16 @@ class _Turn:
         start = newest.checkpoint["id"] if newest else ""
         return [thread_id, start, owner, self._graph.get_name(), self._shape, home]
 
-    async def run(self, thread_id: str, given: object) -> Any:
+    async def run(self, thread_id: str, given: object, background: Mapping[str, object]) -> Any:
         await self._loop.find_turn("graph.begin", 0)
         if stored := await self._stored_begin():  # Once this graph has asked for that step, no later one could.
             await self._continues(stored)
             if self._loop.given and stored[0] == thread_id:
                 self._loop.given.caveat = _ENDS_STORED_TURN
-        begin = partial(self._begin, thread_id)
-        begun = await self._loop.call("graph.begin", 0, begin, ONE_ATTEMPT, may_suspend=True, is_effect=True)
+        begin, call = partial(self._begin, thread_id), partial(self._loop.call, background=background)
+        begun = await call("graph.begin", 0, begin, ONE_ATTEMPT, may_suspend=True, is_effect=True)
         if not await self._continues(begun):  # `keep` has just given it the turn of another key.
-            return await self.run(thread_id, given)
+            return await self.run(thread_id, given, background)
         self._thread_id, self._start, self._owner, _, shape, self._home = begun
         self._name = digest_of([self._scope.run.name, *self._home])
         note = self._scope.run.replay.notes.get(BEGUN, self._shape_key)

@@ -78,6 +78,7 @@ class DurableCopies:
         """The streamed reply that may be that answer."""
         self._streamed_text = ""
         self.usage: object = None
+        self.history_ids: list[object] = []
         self.final_reply: list[dict[str, Any]] = []
         """The items of a complete reply that asks for no tool, unless a guardrail has to check it."""
         self._held_text: list[str] = []
@@ -197,7 +198,7 @@ class DurableCopies:
                 self.loop.emit(Response.model_construct(output=reply.output).output_text)
             return reply
 
-        reply = await self._reply(model, request)
+        reply = await self._reply(model, request, args, kwargs)
         if self.has_guardrails:
             self._held_text.append(Response.model_construct(output=reply.output).output_text)
         return reply
@@ -227,7 +228,7 @@ class DurableCopies:
         if self.checks_output and self.loop.scope and not self.loop.is_subagent:
             self.unchecked = ReplyText(self.loop, self.loop.scope, self._replies)
             self.unchecked.begin(f"model/{self.loop.name}", self._replies + 1)
-        reply = await self._reply(model, request)
+        reply = await self._reply(model, request, args, kwargs)
         response = Response.model_construct(id=reply.response_id, output=reply.output, usage=vars(reply.usage))
         if self.unchecked:
             self._streamed_text = response.output_text
@@ -238,7 +239,7 @@ class DurableCopies:
         goes_on = getattr(reply, "end_turn", None) is False
         yield cast("Any", model).with_turn_decision(event, end_turn=False) if goes_on else event
 
-    async def _reply(self, model: Model, request: Any) -> ModelResponse:
+    async def _reply(self, model: Model, request: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ModelResponse:
         async def attempt() -> object:
             name = str(getattr(model, "model", type(model).__name__))
             with (used := PartialUsage(name)).counted_if_cut(self.options):
@@ -249,7 +250,10 @@ class DurableCopies:
             more = {name: value for name in _REPLY_FIELDS if (value := getattr(reply, name, None)) is not None}
             return {"output": output, "usage": serialize_usage(reply.usage), "response_id": reply.response_id, **more}
 
-        stored = await self.loop.call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
+        instructions = args[0] if args else kwargs.get("system_instructions")  # A function may have made them.
+        background = {"instructions": instructions, "conversation": self.history_ids}
+        call = partial(self.loop.call, background=None if self._replies else background)
+        stored = await call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
         check_own_reply(self.loop.name, stored, is_openai=True)
         self._replies += 1
         self._keep_if_final(stored["output"])

@@ -186,6 +186,7 @@ def _durable(
         details = [agent.instructions, getattr(model, "model", model), session_id, options.get("conversation_id")]
         loop.check_order([outline(details), outline(context)])
         copies = DurableCopies(loop, steps, around := _AROUND.get())
+        copies.history_ids = [session_id, options.get("conversation_id"), options.get("previous_response_id")]
         copies.has_guardrails = bool(config.input_guardrails or config.output_guardrails)
         copies.checks_output = bool(config.output_guardrails)
         copies.omits_reasoning_ids = config.reasoning_item_id_policy == "omit"

@@ -372,7 +372,7 @@ class _Step:
         ctx = params.ctx if hasattr(params, "ctx") else params.run_context
         kind, codec, loop = self.operation.operation_id, self.operation.result_codec, _loop_of(self.name, ctx)
         options = loop.options or self.options.inheriting()
-        place, retry = _place(ctx, ctx.tool_call_id), options.model
+        place, retry, background = _place(ctx, ctx.tool_call_id), options.model, None
         if is_tool := isinstance(kind, durable.ToolsetCallToolId):
             label, retry = f"tool/{params.name}", options.tool
             was_asked = loop.has_begun(f"approval/{ctx.tool_name}", place)
@@ -386,9 +386,12 @@ class _Step:
             label = f"model/{self.name}"
             _begin_reply(loop, label, place)
             if ctx.run_step == 1:
-                loop.check_order(_details(ctx, ctx.messages))
+                loop.check_order(details := _details(ctx, ctx.messages))
+                said, instructions, *_, conversation = details
+                background = {"instructions": instructions, "conversation": conversation, "history": said}
                 if loop.given and loop.scope and last_cut(loop.scope, ctx.conversation_id or ""):
                     loop.given.details_when_saved = partial(_details_when_saved, ctx)
+                    del background["history"]  # It may have later turns of this run.
             if any(isinstance(part, RetryFeedbackPart) for last in ctx.messages[-1:] for part in last.parts):
                 await loop.withdraw_text(only_last=True)
         else:
@@ -438,9 +441,8 @@ class _Step:
         calls = _last_calls(ctx) if is_tool else []
         chosen = next((each.args_as_dict() for each in calls if each.tool_call_id == ctx.tool_call_id), None)
         turn = loop.given.count if loop.given else 0
-        stored = await loop.call(
-            label, place, attempt, retry, is_tool=is_tool, arguments=chosen, is_blocking=blocks, on_outcome=keep
-        )
+        call = partial(loop.call, is_tool=is_tool, arguments=chosen, is_blocking=blocks, background=background)
+        stored = await call(label, place, attempt, retry, on_outcome=keep)
         if isinstance(kind, durable.ModelRequestId):
             check_own_reply(self.name, stored, is_openai=False)
             if loop.given and loop.given.count != turn:  # The requests have got the times of another turn.
@@ -595,7 +597,7 @@ def _loop_of(name: str, ctx: RunContext[Any]) -> Loop:
     return Loop(name, [name, str((ctx.metadata or {}).get(_KEY, "")), 0])
 
 
-def _details(ctx: RunContext[Any], messages: list[ModelMessage]) -> object:
+def _details(ctx: RunContext[Any], messages: list[ModelMessage]) -> list[object]:
     """Return what distinguishes runs with equal prompts. The instructions are known only at the first model call."""
     said = [getattr(part, "content", None) for message in messages for part in message.parts]
     instructions = [getattr(last, "instructions", None) for last in ctx.messages[-1:]]
