@@ -107,6 +107,11 @@ def unstated_defaults(arguments: object, schema: Schema) -> set[str]:
     return {path for path, field in omitted if isinstance(field, Mapping) and "default" not in field}
 
 
+def omits_marked_field(arguments: object, schema: Schema, mark: str) -> bool:
+    """Return whether a call leaves out a field in whose schema this keyword is true."""
+    return any(form.get(mark) for each in _omitted_fields(arguments, schema).values() for form in _forms(each, schema))
+
+
 def with_defaults(arguments: object, defaults: Defaults) -> Any:
     """Return a copy of a call's arguments that has these values too."""
     result: Any = deepcopy(arguments)

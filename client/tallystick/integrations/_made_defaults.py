@@ -9,20 +9,23 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from contextlib import suppress
-from copy import copy, deepcopy
+from copy import copy
 from dataclasses import dataclass, field, fields, is_dataclass
-from typing import Any
+from typing import Any, Final
 
-from pydantic import TypeAdapter
+from pydantic import BaseModel, TypeAdapter
+from pydantic.json_schema import GenerateJsonSchema
 
 from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.integrations._loop_defaults import Schema, unstated_defaults
+from tallystick.integrations._loop_defaults import Schema, omits_marked_field, unstated_defaults
 from tallystick.integrations._loops import Loop, model_output_digest
 from tallystick.runs.notes import DEFAULTS
 from tallystick.runs.scope import Scope
-from tallystick.runs.shapes import made_defaults, marked_like
+from tallystick.runs.shapes import marked_like
+
+_EMPTY_FACTORIES: Final = (list, dict, set, tuple)
 
 
 def with_first_defaults(loop: Loop, place: JSON, sent: object, value: Any, schema: Schema, *, tool: str = "") -> Any:
@@ -118,18 +121,33 @@ def _factory_fields(value: Any) -> set[Any]:
         for name, each in declared.items()
         # In a dataclass, Pydantic's `Field` is the default.
         if callable(factory := getattr(each.default, "default_factory", each.default_factory))
-        and factory not in (list, dict, set, tuple)
+        and factory not in _EMPTY_FACTORIES
         and not (name in given and (name not in parts or parts_of(parts[name])))
     }
 
 
-def check_defaults(scope: Scope, tool: str, arguments: object, schema: Schema, build: Callable[[Any], object]) -> None:
-    """Warn if a call gets other defaults each time. This is for frameworks with no hook for validated arguments."""
-    with suppress(Exception):  # The tool reports invalid arguments itself.
-        if unstated_defaults(arguments, schema):
-            first, second = ([*made_defaults(build(deepcopy(arguments)), arguments)] for _ in range(2))
-            if first != second:
+class _MarkingFactories(GenerateJsonSchema):
+    def default_schema(self, schema: Any) -> dict[str, Any]:
+        is_made = schema.get("default_factory") not in (None, *_EMPTY_FACTORIES)
+        return {**self.generate_inner(schema["schema"]), "is_made": is_made}
+
+
+def check_defaults(scope: Scope, tool: str, sent: object, schema: Schema, model: Callable[[], type[BaseModel]]) -> None:
+    """Warn if a call leaves an argument to a factory. This is for frameworks with no hook for validated arguments."""
+    with suppress(Exception):  # A tool may have no Pydantic model for its parameters.
+        if unstated_defaults(sent, schema):
+            marked = model().model_json_schema(schema_generator=_MarkingFactories)
+            if omits_marked_field(sent, marked, "is_made"):
                 scope.run.warn(
-                    f"a default_factory fills an argument of the tool {tool!r}, so the tool gets another value with "
-                    "the same effect_key if it runs again. Make that value in a step, or derive it from the key"
+                    f"a default_factory fills an argument of the tool {tool!r}, so no approval covers its value, which "
+                    "may differ if the tool runs again. Require the argument, or make that value in a step"
                 )
+
+
+def check_unknown_defaults(scope: Scope, tool: str, sent: object, schema: Schema) -> None:
+    """Do the same for an approved or repeated call of a tool of which only the JSON schema is known."""
+    if unstated_defaults(sent, schema):
+        scope.run.warn(
+            f"an approved or repeated call of the tool {tool!r} leaves out an argument whose default is unknown. If a "
+            "default_factory fills it, its value may have changed meanwhile. Require it, or use a static toolset"
+        )

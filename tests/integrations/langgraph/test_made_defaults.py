@@ -1,5 +1,6 @@
 """A `default_factory` fills a field of a structured response or of a tool's arguments."""
 
+from datetime import date
 from uuid import UUID, uuid4
 
 import pytest
@@ -23,12 +24,23 @@ def test_a_structured_response_keeps_its_defaults():
     assert first["structured_response"].ref == replayed["structured_response"].ref
 
 
-@pytest.mark.parametrize(("factory", "warnings"), [(uuid4, [True]), (lambda: UUID(int=1), [])])
-def test_an_argument_that_differs_each_time_gives_a_warning(factory, warnings):
+@pytest.mark.parametrize(("factory", "warnings"), [(uuid4, [True]), (date.today, [True]), (list, [])])
+def test_an_argument_from_a_factory_gives_a_warning(factory, warnings):
     default = Field(default_factory=factory)
 
-    async def pay(ref: UUID = default) -> None:
+    async def pay(ref: UUID | date | list = default) -> None:
         """Pay."""
 
     results_of(lambda agent: run_graph(agent, agents.create_agent(Paying(), [pay]), {"messages": ["go"]}))
     assert ["default_factory" in each for each in PROGRAM["warnings"]] == warnings
+
+
+def test_a_factory_runs_once_for_a_call():
+    made = []
+    default = Field(default_factory=lambda: made.append(1))
+
+    async def pay(ref: str | None = default) -> None:
+        """Pay."""
+
+    results_of(lambda agent: run_graph(agent, agents.create_agent(Paying(), [pay]), {"messages": ["go"]}))
+    assert made == [1]

@@ -9,6 +9,7 @@ from pydantic import Field, create_model
 from pydantic_ai import Agent, PromptedOutput
 from pydantic_ai.capabilities import Hooks
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from pydantic_ai.toolsets import DynamicToolset, FunctionToolset
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickDurability
@@ -80,3 +81,20 @@ def test_a_tool_that_runs_again_gets_the_same_arguments():
     execute(body, [True])
     assert seen == [seen[0]] * 2
     assert not PROGRAM["warnings"]
+
+
+@pytest.mark.parametrize(
+    ("wait", "given", "warns"),
+    [("approval", {}, True), ("question", {}, True), ("", {}, False), ("approval", {"ref": str(UUID(int=1))}, False)],
+)
+def test_a_dynamic_tool_warns_of_an_unknown_default_after_a_wait(wait, given, warns):
+    async def pay(invoice: Invoice) -> None:
+        if wait == "question":
+            await tallystick.current_run().agent.ask("Pay?")
+
+    async def body(_agent):
+        tools = DynamicToolset(lambda _: FunctionToolset([pay], requires_approval=wait == "approval"), id="tools")
+        await sending({"n": 1, **given}, toolsets=[tools]).run("go")
+
+    execute(body, [True] * bool(wait))
+    assert ["default_factory" in each for each in PROGRAM["warnings"]] == [True] * warns

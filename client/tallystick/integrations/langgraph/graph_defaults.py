@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from functools import partial
 from typing import Any, TypeAlias
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -76,13 +75,10 @@ class GraphDefaults(BaseCallbackHandler):
 
     def on_tool_start(self, serialized: dict[str, Any], *_: Any, **event: Any) -> None:
         ns, tool = (event.get("metadata") or {}).get("langgraph_checkpoint_ns", ""), serialized.get("name", "")
-        if (path := _path(ns, tool)) in self._tools:
-            check_defaults(self._scope, tool, event.get("inputs"), self._schema(path), partial(self._validated, path))
+        if known := self._tools.get(path := _path(ns, tool)):
+            check_defaults(self._scope, tool, event.get("inputs"), self._schema(path), lambda: known.tool_call_schema)
         if path in self.asked:
             self._warn(self._call(ns, tool, event.get("inputs") or {}), is_restored=False)
-
-    def _validated(self, path: str, arguments: dict[str, Any]) -> object:
-        return self._tools[path].tool_call_schema(**arguments)
 
     def _warn(self, call: ApprovedCall, *, is_restored: bool) -> None:
         for warning in call.warnings(is_restored=is_restored):

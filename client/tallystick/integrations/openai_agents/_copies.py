@@ -24,7 +24,7 @@ from agents.tool import (
 from agents.tool_context import ToolContext
 from agents.usage import Usage, deserialize_usage, serialize_usage
 from openai.types.responses import Response, ResponseCompletedEvent
-from pydantic import TypeAdapter
+from pydantic import BaseModel, TypeAdapter
 from pydantic_core import to_jsonable_python
 
 from tallystick._model.conversion import to_json
@@ -327,7 +327,7 @@ class DurableCopies:
 
         async def invoke() -> dict[str, object]:
             if self.loop.scope:
-                check_defaults(self.loop.scope, tool.name, chosen, tool.params_json_schema, partial(_validated, tool))
+                check_defaults(self.loop.scope, tool.name, chosen, tool.params_json_schema, partial(_parameters, tool))
             watched = set_function_tool_failure_error_function(copy.copy(tool), on_error)
             output = await invoke_function_tool(function_tool=watched, context=context, arguments=arguments)
             if type(output) is final_type:  # It may become the agent's final output.
@@ -417,9 +417,8 @@ class DurableCopies:
         return {"approve": is_approved}
 
 
-def _validated(tool: Any, arguments: dict[str, Any]) -> object:
-    schema = function_schema(tool.__wrapped__, use_docstring_info=False, strict_json_schema=False)
-    return schema.params_pydantic_model(**arguments)
+def _parameters(tool: Any) -> type[BaseModel]:
+    return function_schema(tool.__wrapped__, use_docstring_info=False, strict_json_schema=False).params_pydantic_model
 
 
 def _is_blocking(tool: FunctionTool) -> bool:

@@ -48,7 +48,7 @@ from tallystick.integrations import _loops
 from tallystick.integrations._late_results import ToolThreads, as_job
 from tallystick.integrations._loop_ends import is_cut_for_good, saves_cut_turn
 from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
-from tallystick.integrations._made_defaults import with_first_defaults
+from tallystick.integrations._made_defaults import check_unknown_defaults, with_first_defaults
 from tallystick.integrations._ported_loops import check_own_reply
 from tallystick.integrations._reply_text import ReplyText
 from tallystick.integrations.pydantic_ai._checks import (
@@ -399,10 +399,13 @@ class _Step:
             if isinstance(kind, durable.CapabilityOperationId | durable.EventStreamHandlerId):  # They can have effects.
                 retry = options.tool
 
-        spent = None
+        spent, was_begun = None, is_tool and loop.has_begun(label, place)
 
         async def attempt() -> object:
             nonlocal spent
+            is_late = is_tool and (spent is not None or was_begun or ctx.tool_call_approved)
+            if is_late and isinstance(params, durable.DynamicToolsetCallToolParams) and params.tool_def and loop.scope:
+                check_unknown_defaults(loop.scope, params.name, chosen, params.tool_def.parameters_json_schema)
             spent = RunUsage()
             watched: Any = checked_tool(params.name, ctx.deps, _timeout_s(params)) if is_tool else nullcontext()
             if isinstance(kind, durable.ModelRequestId):
