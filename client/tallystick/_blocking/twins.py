@@ -3975,7 +3975,8 @@ class SyncRunHandle(Generic[ResultT]):
                 made with its effect key. With "repeat", the call is made with a new key, or gets the run's cancel.
             call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit, or
                 if that call may belong to other work, as after a retry. Without it, "repeat" replaces no stored call,
-                so the run is also held at its next effect of that kind.
+                so the run is also held at its next effect of that kind. If `detail` offers it, "keep" also takes the
+                name of a changed step before the held call, such as "shop.think", and gives it its earlier result.
             hold: The `RunInfo.hold` that your decision is about. It is required once the run has had a decision, so
                 that a decision which arrives twice can't also apply to the run's next hold.
 

@@ -22,7 +22,8 @@ Read `replay.py` first: it has the path that every call takes. The other modules
     its calls       call, run (steps and recorded calls), once_per, asking, questions, child_runs, races, contestants
     continuing it   identity (stored names), equal_calls, equal_questions, notes, recorded_arguments
     after an error  failed_calls, stored_errors, failures (which ones are tried again), after_error, skipped_work
-    changed code    stored_calls, lasting, former_calls, divergence, candidates, mix_ups, replaced_steps
+    changed code    stored_calls, lasting, former_calls, divergence, candidates, mix_ups, replaced_steps,
+                    outdated_decisions
     stored steps    log (those of a run), agent_step (`agent.step`), steps (`agent.steps`), step_values, large_results,
                     turn
 """

@@ -70,6 +70,7 @@ class Asking:
     ) -> None:
         self.people, self.has_asked, self.has_own_ids = people, False, False
         self._agent, self._replay, self._unix_ms, self._wait, self._token = agent, replay, unix_ms, wait, token
+        self._results_before: dict[str, int] = {}
 
     @property
     def has_ever_had_own_ids(self) -> bool:
@@ -94,8 +95,13 @@ class Asking:
         digest = digest_of([caller.scope.inside, value, schema, *([] if own_id is None else [own_id])])
         while True:  # Each further round needs a person's decision.
             call = Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0, own_id=own_id)
-            answer = await self._replay.call(call, make)
-            if not await self._replay.replaced_steps.is_answer_outdated(call, self._asked_seq(call, answer)):
+            results_before = self._replay.replaced_steps.count_results(caller.scope)
+            try:
+                answer = await self._replay.call(call, make)
+            finally:  # After a timeout, the code may make further steps before it waits for the same question again.
+                results_before = self._results_before.setdefault(own_id or call.name, results_before)
+            call.asked_seq = self._asked_seq(call, answer)
+            if not await self._replay.outdated.is_answer_outdated(call, results_before):
                 return answer
             digest, own_id = digest_of(["again", call.name]), None
 

@@ -42,6 +42,7 @@ class Call:
         key: that of its notes. Each wait for one question has its own.
         found, failure: its stored step, and the note of its failure.
         outcome_seq: where an earlier execution of this run stored its outcome; otherwise 0.
+        asked_seq: for an answer that may be an approval, where an earlier execution asked for it; otherwise 0.
         contestants, all_contestants: those of `Agent.first` that it is made in, without and with those of outer steps.
         began: its mark in the order of its scope.
         is_kept: a person has given it the name of another call.
@@ -83,6 +84,7 @@ class Call:
     found: StoredStep | None = None
     failure: Note | None = None
     outcome_seq: int = 0
+    asked_seq: int = 0
     contestants: tuple[Contestant, ...] = ()
     all_contestants: tuple[Contestant, ...] = ()
     began: int = 0

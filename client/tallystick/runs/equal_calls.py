@@ -65,6 +65,11 @@ class Origin:
     left: str = ""
 
     @property
+    def scope_id(self) -> str:
+        """The id of the innermost step around the call, or "" if the run's own code has made it."""
+        return self.outer.rpartition(",")[2]
+
+    @property
     def outer_ids(self) -> list[str]:
         return self.outer.split(",") if self.outer else []
 

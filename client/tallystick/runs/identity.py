@@ -48,6 +48,8 @@ ONCE_PER: Final[dict[str, tuple[str, ...]]] = {}
 NAMED_STEP: Final = "agent.step"
 OTHERS_STEP: Final = NOTE + NAMED_STEP
 SLEEP: Final = "agent.sleep"
+RECEIVE: Final = "agent.receive"
+WAIT_FOR: Final = "agent.wait_for"
 LIMIT: Final = "agent.limit"
 IN_LOOP: Final = ("loop", "place")
 """The parameters that identify a call in the loop of a framework's agent."""

@@ -75,7 +75,7 @@ class StoredStep:
 
 @dataclass(frozen=True, slots=True)
 class EarlierStep:
-    """A step that an earlier execution of a run has begun."""
+    """A step that an earlier execution of a run has begun. Its `epoch` is higher for each later execution."""
 
     name: str
     is_completed: bool
@@ -83,6 +83,7 @@ class EarlierStep:
     ended_seq: int
     begun_unix_ms: int
     attempt: int = 1
+    epoch: int = 0
 
 
 class RunLog(Protocol):
@@ -319,11 +320,8 @@ class AgentLog:
         try:
             async for step in self._steps.list(prefix=f"{run}:", consistency=Consistency.SESSION):
                 is_completed = step.status is StepStatus.COMPLETED
-                found.append(
-                    EarlierStep(
-                        step.name, is_completed, step.begun_seq, step.ended_seq, step.begun_unix_ms, step.attempt
-                    )
-                )
+                times = step.begun_seq, step.ended_seq, step.begun_unix_ms
+                found.append(EarlierStep(step.name, is_completed, *times, step.attempt, step.epoch))
         except NotFound as error:
             if error.reason is not Reason.AGENT_NOT_FOUND:
                 raise

@@ -134,6 +134,10 @@ class Notes:
         """Return a note, or None."""
         return self._by_kind[kind].get(key)
 
+    def has_any(self, kind: str) -> bool:
+        """Return whether the run has a note of a kind."""
+        return bool(self._by_kind[kind])
+
     def of_kind(self, kind: str) -> list[Note]:
         """Return the notes of a kind."""
         return list(self._by_kind[kind].values())

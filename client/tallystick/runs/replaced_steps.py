@@ -1,217 +1,131 @@
-"""Notice that an answer or an effect has followed a result which the run no longer has.
+"""Find the stored steps whose results a replay no longer gets.
 
 A stored step is replaced if the code passes over it, and gets another result from a later call of the same function, as
-after a deploy has changed a prompt. What happened between those two calls rests on the earlier result: a person has
-approved another draft, or the run has paid a refund and now chooses a voucher.
+after a deploy has changed a prompt. `outdated_decisions.py` checks what has followed the earlier result.
+
+A person can let the changed step of a held run keep its stored result. The run then continues as it had begun.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import replace
-from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, cast
+from collections import Counter, deque
+from collections.abc import Container
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.candidates import is_of_program, is_unmarked_effect
-from tallystick.runs.divergence import Decision
-from tallystick.runs.identity import ASK, stored_label
-from tallystick.runs.notes import REPLACED, Note
-from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.candidates import is_of_program
+from tallystick.runs.identity import stored_label
+from tallystick.runs.notes import KEPT
+from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 
 if TYPE_CHECKING:
     from tallystick.runs.call import Call
-    from tallystick.runs.replay import Control, Replay
+    from tallystick.runs.replay import Replay
 
 
-class _Replacement(NamedTuple):
+class Replacement(NamedTuple):
     """A stored step, and the call that has taken its place. `seq` is infinite if this execution has made that."""
 
     old: StoredCall
     name: str
     seq: float
+    is_turn: bool = False
 
     def surrounds(self, seq: float) -> bool:
         return self.old.seq < seq < self.seq
 
 
+class ChangedStep(NamedTuple):
+    """A call that can get back its stored result.
+
+    Attributes:
+        stored, new: the names of the stored call, and of the one that has replaced it.
+        abandoned: the ids of the new call and of the calls after it, which the code may then no longer make.
+    """
+
+    label: str
+    stored: str
+    new: str
+    abandoned: list[str]
+
+
+class _Result(NamedTuple):
+    """A step whose result the code has got. `seq` and `epoch` are infinite if this execution has made it."""
+
+    label: str
+    name: str
+    seq: float
+    epoch: float
+    is_parallel: bool
+
+
+@dataclass(slots=True)
+class _Results:
+    """The results that the code in one scope has got, in their order.
+
+    Attributes:
+        suspects: those that came while an older stored call of their function may have been unasked.
+        new_suspects: by label, how many of those this execution has made.
+    """
+
+    every: list[_Result] = field(default_factory=list)
+    suspects: list[_Result] = field(default_factory=list)
+    new_suspects: Counter[str] = field(default_factory=Counter)
+
+
 class ReplacedSteps:
-    """The replaced steps in one execution of a workflow. Only the steps that its own code calls count."""
+    """Compares the program's steps in one execution of a workflow with the stored ones. Effects don't count."""
 
     def __init__(self, replay: Replay) -> None:
         self._replay, self._stored, self._notes = replay, replay.stored, replay.notes
-        self._results: dict[str, list[tuple[str, float]]] = defaultdict(list)
-        """By label, the names and seqs of the results that the code has got while a stored call was unasked."""
-        self._differs: dict[tuple[str, str], bool] = {}
-        self._turns: list[_Replacement] = []
-        self._effects: list[StoredCall] = []
-        """The stored effects that the code has asked for since the first of those results."""
-        self._checked: dict[str, tuple[int, ...]] = {}
+        self._by_scope: WeakKeyDictionary[Scope, _Results] = WeakKeyDictionary()
+        self._turns: list[Replacement] = []
+        self._digests: dict[str, str] = {}
 
     def call_returns(self, call: Call) -> None:
         """Record that the code gets the result of a call."""
-        scope, seq = call.caller.scope, call.outcome_seq or math.inf
-        if self._results and self._replay.is_effect(call) and (stored := self._stored.get(call.name)):
-            self._effects.append(stored)
-        if not call.step or call.effect or scope.inside or not self._replay.control:
+        scope, label = call.caller.scope, call.label
+        if not call.step or call.effect or not (self._replay.control and is_of_program(scope, label)):
             return
-        oldest = self._stored.oldest_unasked(scope, call.label)
-        if oldest and oldest.seq < seq and is_of_program(scope, call.label):
-            results = self._results[call.label]
-            if call.outcome_seq or len(results) < len(self._stored.with_label(call.label)):
-                results.append((call.name, seq))
+        results, stored = self._results(scope), self._stored.get(call.name)
+        epoch = stored.epoch if stored and call.outcome_seq else math.inf
+        results.every.append(
+            result := _Result(label, call.name, call.outcome_seq or math.inf, epoch, _is_parallel(scope))
+        )
+        oldest = self._stored.oldest_unasked(scope.chain[0], label)
+        has_room = call.outcome_seq or results.new_suspects[label] < len(self._stored.with_label(label))
+        if oldest and oldest.epoch < epoch and has_room:
+            results.new_suspects[label] += not call.outcome_seq
+            results.suspects.append(result)
 
     def add_turn(self, old: StoredCall, name: str) -> None:
         """Record that `repeat` has replaced a turn of a framework's agent. Both are known by their first calls."""
         if not self._notes.follows_retried_failure(old.seq):
             new = self._stored.get(name)
-            self._turns.append(_Replacement(old, name, (new and new.seq) or math.inf))
+            self._turns.append(Replacement(old, name, (new and new.seq) or math.inf, is_turn=True))
 
-    async def check_effect(self, call: Call) -> None:
-        """Before a new effect, hold the run or warn if an effect or an approval has followed a replaced step."""
-        root, divergence = call.caller.scope.chain[0], self._replay.divergence
-        if not self._has_changes or self._checked.get(call.label) == (state := self._state()):
-            return
-        if (has_diverged := divergence.has_noted(call)) and not divergence.is_strict:
-            return  # The run has a warning about this call.
-        if call.is_kept:
-            await self._accept(root)
-        elif answers := await self._after_other_tasks(partial(self._used_answers, root)):
-            await self._stop(call, answers[0], "with an answer that a person gave before that change")
-        elif has_diverged:
-            await self._accept(root)
-        elif effects := await self._after_other_tasks(partial(self._passed_effects, call)):
-            why = "If one effect replaces the other, both happen"
-            await self._stop(call, effects[0], f"without having asked for its stored call of {effects[0].label}. {why}")
-        elif effects := await self._after_other_tasks(partial(self._used_effects, root)):
-            self._notes.warn(
-                f"a changed step has returned another result since this run's call of {effects[0].label}, and its "
-                "later effects may use the new result. Check that they agree. With identified_by, a step keeps its "
-                "result when its other arguments change"
-            )
-        self._checked[call.label] = state
+    def count_results(self, scope: Scope) -> int:
+        """Return how many results the code in a scope has got so far."""
+        return len(self._results(scope).every)
 
-    @property
-    def _has_changes(self) -> bool:
-        """The replay of a cancelled run has its own check."""
-        return bool(self._results or self._turns) and not self._replay.before_cancel
+    def count_suspects(self, scope: Scope) -> int:
+        """Return how many calls may have replaced others. Unless there are some, `find` returns nothing."""
+        return len(self._results(scope).suspects) + (0 if scope.inside else len(self._turns))
 
-    def _state(self) -> tuple[int, ...]:
-        """While this stays the same, further effects need no check, so a long loop doesn't search again and again."""
-        return self._stored.asked_seq, len(self._turns), *map(len, self._results.values())
-
-    async def _used_answers(self, root: Scope) -> list[StoredCall]:
-        """Return the approvals that have followed a replaced step and still count, also those inside steps."""
-        replacements = await self._undecided(root)
-        if not (answers := _between(replacements, self._stored.with_label(ASK))):
-            return []
-        unasked, changed_seq = set(await self._stored.unasked(root, ASK)), max(each.seq for each in replacements)
-
-        def counts(answer: StoredCall) -> bool:
-            decided = self._notes.get(REPLACED, answer.id)
-            return answer not in unasked and (decided is None or 0 < decided.seq < changed_seq)
-
-        found = {each: await self._replay.log.find(each.name) for each in filter(counts, answers)}
-        return [each for each, step in found.items() if step and step.result and not isinstance(step.result, str)]
-
-    async def _passed_effects(self, call: Call) -> list[StoredCall]:
-        root, candidates = call.caller.scope.chain[0], self._replay.divergence.candidates
-        if not (found := [each for each in await self._undecided(root) if each not in self._turns]):
-            return []
-        effects = await candidates.unasked_effects(await candidates.unasked(root), root, with_unmarked=True)
-        if any(each.label == stored_label(call.label) for each in effects):
-            return []  # The code says what identifies these calls, so they are items that come in another order.
-        return _between(found, effects)
-
-    async def _used_effects(self, root: Scope) -> list[StoredCall]:
-        return _between([each for each in await self._undecided(root) if each not in self._turns], self._effects)
-
-    async def _stop(self, call: Call, stored: StoredCall, how: str) -> None:
-        root = call.caller.scope.chain[0]
-        changed = ", ".join(sorted({each.old.label for each in await self._undecided(root)}))
-        problem = f"a changed call of {changed} has returned another result, and it now calls {call.label} {how}"
-        await cast("Control", self._replay.control).admit(call)  # A cancel may have come during the search.
-        self._replay.divergence.checked.add(call)  # A decision then applies even if the arguments change again.
-        try:
-            decision = await self._decide(call, replace(stored, can_be_kept=False), problem)
-        finally:
-            self._replay.divergence.checked.remove(call)
-        await self._accept(root, [decision.hold] if decision else [])
-
-    async def _undecided(self, root: Scope) -> list[_Replacement]:
-        accepted = self._accepted()
-        return [each for each in await self._find(root) if digest_of(each.name) not in accepted]
-
-    def _accepted(self) -> set[str]:
-        return {each for note in self._notes.of_kind(REPLACED) for each in note.value.get("accepted", ())}
-
-    async def _accept(self, root: Scope, holds: Sequence[Note] = ()) -> None:
-        """Note that a decision or a warning covers the steps that have been replaced so far."""
-        if (ids := [digest_of(each.name) for each in await self._undecided(root)]) or holds:
-            self._notes.replace(REPLACED, digest_of([*ids]), {"accepted": ids}, holds)
-
-    async def is_answer_outdated(self, call: Call, asked_seq: float) -> bool:
-        """Hold the run or warn, if a step before a question was replaced. Return True to ask that question again."""
-        scope, key = call.caller.scope, digest_of(call.name)
-        if decided := self._notes.get(REPLACED, key):
-            if decided.value["asks_again"]:
-                return True
-            asked_seq = decided.seq
-        if scope.inside or not (asked_seq and self._has_changes):
-            return False
-
-        async def replaced() -> list[StoredCall]:
-            with scope.order.looking():
-                steps = [each.old for each in await self._find(scope) if each.surrounds(asked_seq)]
-                return steps if steps and not await self._has_acted_on(call) else []
-
-        async with cast("Control", self._replay.control).calling(scope):
-            with outside_runs():
-                if not (steps := await self._after_other_tasks(replaced)):
-                    return False
-                problem = (
-                    f"it gets the answer to a question that was asked before a changed call of {steps[-1].label} "
-                    "returned another result, so that answer may be about the earlier result"
-                )
-                advice = ". `keep` uses the answer all the same, and `repeat` asks again under a new id"
-                decision = await self._decide(call, StoredCall(call.name, key), problem, advice)
-                asks_again = bool(decision and not decision.keeps)
-                self._notes.replace(REPLACED, key, {"asks_again": asks_again}, [decision.hold] if decision else [])
-                await self._notes.write()
-                return asks_again
-
-    async def _has_acted_on(self, question: Call) -> bool:
-        """Return whether an effect has followed a stored answer. Only a further effect is then held."""
-        unasked = await self._replay.divergence.candidates.unasked(question.caller.scope)
-        later = (each for each in unasked if each.seq > (question.outcome_seq or math.inf))
-        return any(each.origin.effect or each.lasting or is_unmarked_effect(each) for each in later)
-
-    async def _after_other_tasks(self, find: Callable[[], Awaitable[list[StoredCall]]]) -> list[StoredCall]:
-        return (found := await find()) and await self._replay.divergence.after_other_tasks(found, find)
-
-    async def _decide(self, call: Call, stored: StoredCall, problem: str, advice: str = "") -> Decision | None:
-        decide = self._replay.divergence.decide
-        decision = await decide(call, [stored], problem + advice) if decide else None
-        if decision is None:
-            self._notes.warn(
-                f"a run goes another way in its replay: {problem}. Use a workflow with strict=True to stop it there, "
-                "or say with identified_by which arguments identify the changed step"
-            )
-        return decision
-
-    async def _find(self, scope: Scope) -> list[_Replacement]:
-        """Pair each function's passed calls with its later ones, in their order, and return the pairs that differ."""
-        found = [each for each in self._turns if each.old.is_unasked(scope)]
-        for label, results in list(self._results.items()):
-            passed = deque(await self.passed(scope, label))
-            for name, seq in results:
-                if not passed:
-                    break
-                if passed[0].seq < seq and await self._has_other_result(old := passed.popleft(), name):
-                    found.append(_Replacement(old, name, seq))
+    async def find(self, scope: Scope) -> list[Replacement]:
+        """Pair each function's passed calls with those of later executions, and return the pairs that differ."""
+        found = [each for each in self._turns if each.old.is_unasked(scope) and not scope.inside]
+        by_label: dict[str, deque[StoredCall]] = {}
+        for new in list(self._results(scope).suspects):
+            if (passed := by_label.get(new.label)) is None:
+                passed = by_label[new.label] = deque(await self.passed(scope, new.label))
+            if passed and passed[0].epoch < new.epoch and await self._differ(old := passed.popleft(), new):
+                found.append(Replacement(old, new.name, new.seq))
         return found
 
     async def passed(self, scope: Scope, label: str) -> list[StoredCall]:
@@ -220,21 +134,88 @@ class ReplacedSteps:
             each
             for each in await self._stored.unasked(scope, label)
             if self._replay.has_result(each.name)
-            and not (each.origin.outer or each.origin.is_skippable or self._notes.follows_retried_failure(each.seq))
+            and each.origin.scope_id == scope.id
+            and not (each.origin.is_skippable or self._notes.follows_retried_failure(each.seq))
         ]
         inner = await self._stored.inside_asked_steps(steps, scope)
         return [each for each in steps if each not in inner]
 
-    async def _has_other_result(self, old: StoredCall, name: str) -> bool:
-        if (pair := (old.name, name)) not in self._differs:
-            first, second = [await self._replay.log.find(each) for each in pair]
-            self._differs[pair] = not (first and second and first.result == second.result)
-        return self._differs[pair]
+    async def added_or_removed(self, scope: Scope, count: int, since_seq: float) -> list[StoredCall]:
+        """Compare the first results in a scope with those that were stored before a seq, and return the difference.
+
+        A step doesn't count if it returns None, or if the other side has an equal result.
+        """
+        results, removed = self._results(scope).every, await self._removed(scope, since_seq)
+        # A retry makes up for skipped work, and a task may be ahead of the others, even if the code is unchanged.
+        before = [] if self._replay.retries else results[:count]
+        added = [each.name for each in before if each.seq > since_seq and not each.is_parallel]
+        lost = {"", *[await self._digest(each.name) for each in removed]}
+        gained = {"", *[await self._digest(each.name) for each in results if removed and each.seq > since_seq]}
+        return [
+            *[StoredCall(name, digest_of(name)) for name in added if await self._digest(name) not in lost],
+            *[each for each in removed if await self._digest(each.name) not in gained],
+        ]
+
+    async def _removed(self, scope: Scope, seq: float) -> list[StoredCall]:
+        """Return the passed steps before a seq, apart from those that had already been replaced by then."""
+        found = []
+        for label in self._stored.labels():
+            oldest = self._stored.oldest_unasked(scope.chain[0], label)
+            if oldest and oldest.seq < seq and is_of_program(scope, label):
+                got = (each for each in self._results(scope).every if stored_label(each.label) == label)
+                epoch = max((each.epoch for each in got if each.seq < seq), default=0)
+                found += [each for each in await self.passed(scope, label) if each.seq < seq and each.epoch >= epoch]
+        return [each for each in found if not each.origin.effect]
+
+    async def first_change(self, root: Scope, held_seq: int, accepted: Container[str]) -> ChangedStep | None:
+        """Return the first step before a seq that has another result now, unless the id of a new call is `accepted`.
+
+        Only their order pairs new calls with stored ones. So there must be equally many, and none in parallel code.
+        """
+        results = [each for each in self._results(root).every if each.seq > held_seq]
+        counts, earlier = Counter(each.label for each in results), dict[str, deque[StoredCall]]()
+        for at, new in enumerate(results):
+            if new.label not in earlier:
+                earlier[new.label] = deque(each for each in await self.passed(root, new.label) if each.seq < held_seq)
+                if len(earlier[new.label]) not in (0, counts[new.label]):
+                    return None
+            if not earlier[new.label]:
+                continue
+            if new.is_parallel or digest_of(new.name) in accepted:
+                return None
+            if await self._differ(old := earlier[new.label].popleft(), new):
+                return ChangedStep(new.label, old.name, new.name, [digest_of(each.name) for each in results[at:]])
+        return None
+
+    def keep(self, step: ChangedStep) -> None:
+        """Give a changed step its stored result. Call this before the run's code begins."""
+        if self._notes.get(KEPT, key := digest_of(step.new)) is None:
+            self._notes.add(KEPT, key, {"stored": step.stored, "abandoned": step.abandoned})
+
+    def drop_abandoned(self) -> None:
+        """Stop expecting the calls that those decisions have abandoned, or a cancel would wait for them."""
+        if ids := {each for note in self._notes.of_kind(KEPT) for each in note.value.get("abandoned", ())}:
+            self._stored.drop(ids)
+
+    def _results(self, scope: Scope) -> _Results:
+        if (found := self._by_scope.get(scope)) is None:
+            found = self._by_scope[scope] = _Results()
+        return found
+
+    async def _differ(self, old: StoredCall, new: _Result) -> bool:
+        return await self._digest(old.name) != await self._digest(new.name)
+
+    async def _digest(self, name: str) -> str:
+        """Return the digest of a step's result, or "" for None."""
+        if name not in self._digests:
+            found = await self._replay.log.find(name)
+            self._digests[name] = "" if found is None or found.result is None else digest_of(found.result)
+        return self._digests[name]
 
 
-def _between(replacements: list[_Replacement], calls: Iterable[StoredCall]) -> list[StoredCall]:
-    """Return the calls after the first replaced step and before the last replacement, the oldest first."""
-    if not replacements:
-        return []
-    first_seq, last_seq = min(each.old.seq for each in replacements), max(each.seq for each in replacements)
-    return sorted((each for each in calls if first_seq < each.seq < last_seq), key=lambda each: each.seq)
+def _is_parallel(scope: Scope) -> bool:
+    """Return whether the caller may be a task or a thread that the workflow's function has started."""
+    if scope.inside:
+        return False
+    run = scope.run
+    return asyncio.current_task() is not run.main_task if run.is_async_workflow else len(run.threads) > 1

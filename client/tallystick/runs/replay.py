@@ -66,7 +66,8 @@ from tallystick.runs.lasting import marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
 from tallystick.runs.lost_questions import call_with_answers
 from tallystick.runs.newest_outcomes import NewestOutcomes
-from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEYED, WAIT, Note, Notes
+from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEPT, KEYED, WAIT, Note, Notes
+from tallystick.runs.outdated_decisions import OutdatedDecisions
 from tallystick.runs.previews import error_line
 from tallystick.runs.replaced_steps import ReplacedSteps
 from tallystick.runs.retry import RetryPolicy
@@ -142,6 +143,7 @@ class Replay:
         control: None for a run that is no workflow.
         before_cancel: checks each call in the replay of a cancelled run, and returns whether to look it up again.
         retries: how often a workflow's run has been retried.
+        is_replay: an earlier execution has stored a call or a note.
         has_made_call: this execution has begun a call that had no stored outcome.
         permits: None until the code uses a limit.
         has_blocks: an earlier execution has entered a block of `Agent.limit`.
@@ -169,8 +171,9 @@ class Replay:
         self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
         self.newest_outcomes: Final = NewestOutcomes()
         self.replaced_steps: Final = ReplacedSteps(self)
+        self.outdated: Final = OutdatedDecisions(self)
         self.retries = 0
-        self.has_made_call = False
+        self.is_replay = self.has_made_call = False
         self._after_errors: WeakKeyDictionary[Scope, AfterError] = WeakKeyDictionary()
         self.cause: Final = Origin(run_module=module, run_classes=classes).cause
         self.asked_in: Final[dict[str, list[Note]]] = {}
@@ -189,6 +192,7 @@ class Replay:
         """Learn what earlier executions have stored. A plain run loads its lasting steps first."""
         notes = await self.notes.load(steps)
         steps = [*steps, *self._unfinished_children(steps)]
+        self.is_replay = bool(steps)
         self.stored.load(steps)
         for step in steps:
             label, digest, count = call_parts(step.name)
@@ -382,7 +386,8 @@ class Replay:
             caller.scope.record_end(call.name)
         if self.stored.by_name and call.label != LIMIT and isinstance(error, Exception | None):
             self.newest_outcomes.add(caller.scope, call.label, call.outcome_seq if call.has_outcome else math.inf)
-        if self.stored.by_name and error is None:
+        if self.is_replay and error is None:
+            self.outdated.call_returns(call)
             self.replaced_steps.call_returns(call)
         for scope in caller.scope.chain if self.is_effect(call) else ():
             scope.failures.effect_ends(call.label, caller.handling, error)
@@ -435,7 +440,7 @@ class Replay:
             self.questions.take(caller, Wait(call.digest, count, wait), origin)
         call.name = call.name or call_name(self.run_name, call.label, call.digest, count)
         call.key, call.cause = call_key(call.digest, count, wait), origin.cause
-        if call.effect or call.once_per is not None or self.before_cancel or self.divergence.kept:
+        if self.notes.has_any(KEPT):
             self.divergence.take_kept_name(call)
         scope.record_call(call.name)
         for each in call.contestants:
@@ -485,7 +490,7 @@ class Replay:
             await self._look_up(call)
             if self.control:
                 await self.control.admit(call)
-        await self.replaced_steps.check_effect(call)
+        await self.outdated.check_effect(call)
         for each in () if call.has_outcome else call.contestants:
             each.set_turn(call.key, math.inf)
 

@@ -6,8 +6,9 @@ A call inside a step is that step's business: once the step is asked for, only i
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -79,6 +80,11 @@ class StoredCall:
         """Where an earlier execution began it, or 0."""
         return self.step.begun_seq if self.step else 0
 
+    @property
+    def epoch(self) -> float:
+        """That of the execution which began it. It is infinite for this one."""
+        return self.step.epoch if self.step else math.inf
+
     def is_unasked(self, scope: Scope) -> bool:
         """Return whether the code in a scope has asked neither for this call nor for a step around it."""
         return self.id not in scope.asked and scope.asked.isdisjoint(self.origin.outer_ids)
@@ -131,6 +137,13 @@ class StoredCalls:
             self._lasting_left.append(each)
             self._set_origin(each, each.origin)
 
+    def drop(self, ids: Container[str]) -> None:
+        """Leave out some of the loaded calls. The code must not have begun yet."""
+        for each in [each for each in self.by_name.values() if each.id in ids]:
+            del self.by_name[each.name]
+        for calls in self._earlier.values():
+            calls[:] = [each for each in calls if each.id not in ids]
+
     def get(self, name: str) -> StoredCall | None:
         """Return the call with a name, if the run has begun it."""
         return self.by_name.get(name) or self.lasting.get(name)
@@ -154,6 +167,10 @@ class StoredCalls:
                     found[own_digest, each.origin.given][count] = each
                 self._by_arguments[label] = found
         return self._by_arguments[label].get((digest, given), {})
+
+    def labels(self) -> list[str]:
+        """Return the labels of the calls of earlier executions, apart from those of children."""
+        return sorted(self._labels)
 
     def undefined_labels(self) -> list[str]:
         """Return the stored labels that belong to no step of this program."""
@@ -222,9 +239,7 @@ class StoredCalls:
         if (first := self.by_name.get(name)) is None or first.step is None:
             return []
         calls = {each for label in self._earlier for each in await self.unasked(scope, label)}
-        own = [
-            each for each in calls if "".join(each.origin.outer_ids[-1:]) == scope.id and not each.origin.is_skippable
-        ]
+        own = [each for each in calls if each.origin.scope_id == scope.id and not each.origin.is_skippable]
         return sorted((each for each in own if each.seq > first.seq), key=lambda each: -each.seq)
 
     async def inside(self, outer: str, names: Iterable[str]) -> list[str]:

@@ -15,7 +15,7 @@ from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undec
 from tallystick.runs.call import Call
 from tallystick.runs.candidates import is_of_program
 from tallystick.runs.contestants import contestants_of
-from tallystick.runs.identity import LIMIT, SLEEP
+from tallystick.runs.identity import LIMIT, RECEIVE, SLEEP
 from tallystick.runs.previews import with_stored_path
 from tallystick.runs.races import FIRST
 from tallystick.runs.retry import exit_as_error, mark_ordinary
@@ -34,7 +34,7 @@ from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Suspended
-from tallystick.workflows.waits import RECEIVE, WAITS
+from tallystick.workflows.waits import WAITS
 
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""

@@ -350,8 +350,6 @@ class Execution:
         earlier = await self._agent_log.earlier(self.run.name) if stored.has_run_before else []
         self._agent_log.defer_begins(step.name for step in earlier)
         self._step_output.attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
-        kept = [(step.ended_seq, step.name) for step in earlier if step.is_completed and NOTE not in step.name]
-        self._last_kept = max(kept, default=(0, ""))[1]
         self._replay.retries = stored.retries
         if stored.has_run_before and not stored.has_no_lasting_steps:
             log, started = self._agent_log, stored.started_unix_ms
@@ -361,6 +359,10 @@ class Execution:
             await self._agent.steps.load(prefix=f"{self.run.name}:")
             await self._replay.load(earlier)
             await self._hold.load()
+            self._replay.replaced_steps.drop_abandoned()
+            calls_made = (step for step in earlier if NOTE not in step.name and self._replay.stored.get(step.name))
+            kept = ((step.ended_seq, step.name) for step in calls_made if step.is_completed)
+            self._last_kept = max(kept, default=(0, ""))[1]
         if stored.cancel:
             self._guard_replay()
         if stored.result:  # The run has failed with this, and is retried.

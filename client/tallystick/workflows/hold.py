@@ -20,11 +20,13 @@ from tallystick._model.shaped import without_shape
 from tallystick.errors import NotFound, TallystickError
 from tallystick.runs.call import Call
 from tallystick.runs.divergence import Decision
+from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import ASK, CHILD, LIMIT, STEP
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import HELD, Note
 from tallystick.runs.previews import preview_of
 from tallystick.runs.questions import Question, Questions
+from tallystick.runs.replaced_steps import ChangedStep
 from tallystick.runs.run import Run
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.v1 import workflow_pb2
@@ -91,6 +93,11 @@ class Hold:
                 self._is_unanswered = True
             if self._answer and self._notes.get(HELD, _HAD_DECISION) is None:
                 self._notes.add(HELD, _HAD_DECISION, {})
+            if (step := _changed_step(self._earlier)) and self._answer == f"keep {step.label}":
+                self._answer = ""
+                self._run.replay.replaced_steps.keep(step)
+                if not is_dry_run():
+                    await self._notes.write()
 
     @property
     def may_delay_cancel(self) -> bool:
@@ -177,9 +184,11 @@ class Hold:
                 await self.end_earlier()
                 has_others = any(each is not call and each.label == call.label for each in divergence.checked)
                 place = {"new": call.name, "outer": [each.inside for each in call.caller.scope.chain[1:]]}
+                if not knows_cancel and (step := await self._run.replay.outdated.step_to_keep(call, passed)):
+                    about["changed_step"] = step._asdict()
                 note = self._notes.add(HELD, _KEY, {**place, "has_others": has_others, **about})
                 await self._notes.write()
-                await self._ask(self._id(note), call, passed, problem, now_unix_ms)
+                await self._ask(note, call, passed, problem, now_unix_ms)
         except TallystickError as error:
             logger.warning("run %s of agent %s is left to be recovered: %s", self._stored.id, self._stored.agent, error)
             self._suspension.abandon()
@@ -189,14 +198,19 @@ class Hold:
                 wake_unix_ms=until_unix_ms, questions=[self._id(note)], knows_cancel=knows_cancel, keeps_conditions=True
             )
 
-    async def _ask(
-        self, question_id: str, call: Call, passed: Sequence[StoredCall], problem: str, now_unix_ms: int
-    ) -> None:
+    async def _ask(self, note: Note, call: Call, passed: Sequence[StoredCall], problem: str, now_unix_ms: int) -> None:
         namespace, agent, branch = self._run.agent
+        question_id, step = self._id(note), _changed_step(note)
         keepable = [each for each in passed if await self._can_keep(call, each)]
         needs_id = self._notes.get(HELD, _HAD_DECISION) is not None
         command = resolve_command(namespace, agent, self._stored.id, question_id if needs_id else "")
         text = f"it is held, because {self._explained(call, passed, problem, keepable, command)}"
+        if step:
+            text += (
+                f". If you have only changed an argument of {step.label}, such as its prompt, the best choice is "
+                f"`{command} {shlex.join(['keep', '--call', step.label])}`. That step then gets its earlier result "
+                "back, and the run continues as it had begun"
+            )
         if self._stored.outputs and not self._cancellation.is_wanted:
             text += ". If a replaced step has emitted text, the run's output keeps both that and the new text"
         if call.caller.scope.inside:
@@ -212,6 +226,7 @@ class Hold:
             text += f". {len(passed)} stored calls fit, so choose the right one with --call"
         if self._needs_name(passed):
             answers = ["repeat", *(f"keep {each.short_name}" for each in keepable)]
+        answers += [f"keep {step.label}"] if step else []
         answers += [f"repeat {each.short_name}" for each in passed]
         text += await self._comparison(call, passed)
         schema: JSON = {"type": "string", "enum": answers, NEEDS_ID: needs_id}
@@ -231,6 +246,11 @@ class Hold:
                 f"its cancel would stop the replay at a new call of {call.label}, and may skip the cleanup of its "
                 f"stored effects. Deploy the earlier code again{or_keep}. With `{command} repeat`, the run is "
                 f"cancelled at that call, which isn't made{raised or reworded}"
+            )
+        if call.asked_seq:
+            return (
+                f"in its replay {problem}. Deploy the earlier code again, or ask again under a new id with "
+                f"`{command} repeat`. With `{keep}` in place of `repeat`, the answer counts for the new result too"
             )
         if not any(each.can_be_kept for each in passed):
             return f"in its replay {problem}. Deploy the earlier code again, or make the call with `{command} repeat`"
@@ -296,6 +316,10 @@ class Hold:
         preview = (await self._log.agent.steps.get(stored.name)).preview if found else ""
         given = f", called with {preview}" if preview else ""
         return f"{stored.short_name}{begun}{given}, {outcome}"
+
+
+def _changed_step(hold: Note) -> ChangedStep | None:
+    return ChangedStep(**hold.value["changed_step"]) if "changed_step" in hold.value else None
 
 
 def _suggested(call: Call, keepable: Sequence[StoredCall]) -> str:

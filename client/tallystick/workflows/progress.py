@@ -19,7 +19,7 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
-from tallystick.runs.identity import ASK, LIMIT
+from tallystick.runs.identity import ASK, LIMIT, RECEIVE, SLEEP, WAIT_FOR
 from tallystick.runs.limit_block import ADDED
 from tallystick.runs.loose_ends import warn_of_early_loss
 from tallystick.runs.lost_tasks import CLAIM_LABEL
@@ -27,9 +27,9 @@ from tallystick.runs.notes import BEGUN, FAILURE, WAIT, WINNER
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 
-_PLACED_BY_ARGUMENTS: Final = (ASK, "agent.wait_for", "run.result")
+_PLACED_BY_ARGUMENTS: Final = (ASK, WAIT_FOR, "run.result")
 """Unchanged code repeats the arguments of these waits. Those of a sleep or a step may come from the clock."""
-_WAITS: Final = (*_PLACED_BY_ARGUMENTS, "agent.receive", "agent.sleep", "agent.results")
+_WAITS: Final = (*_PLACED_BY_ARGUMENTS, RECEIVE, SLEEP, "agent.results")
 """The waits for anything but a permit."""
 _BEFORE_WAITS: Final = (LIMIT, "agent.start", CLAIM_LABEL)
 """Changed code may store these on its way to an added wait, so they don't count as the run's newest call."""
@@ -198,7 +198,7 @@ class Progress:
 
     def _place(self, call: Call) -> str:
         # Only a sleep for a duration has this note, and its key alone identifies it.
-        has_duration = call.label == "agent.sleep" and self._replay.notes.get(WAIT, call.key)
+        has_duration = call.label == SLEEP and self._replay.notes.get(WAIT, call.key)
         return f"{call.label}:{call.digest}" if has_duration or call.label in _PLACED_BY_ARGUMENTS else call.label
 
     def _last_unasked(self, calls: list[StoredCall]) -> StoredCall | None:

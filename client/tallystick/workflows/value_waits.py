@@ -18,6 +18,7 @@ from tallystick._model.value_digest import value_digest
 from tallystick._shared.calls import calls_of
 from tallystick.errors import Invalid, NotFound, Reason, Unavailable
 from tallystick.runs.contestants import contestants_in
+from tallystick.runs.identity import WAIT_FOR
 from tallystick.runs.notes import EXISTED
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final, mark_ordinary
@@ -27,7 +28,6 @@ from tallystick.workflows.execution import Execution
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.used_contexts import has_used, record_use
-from tallystick.workflows.waits import WAIT_FOR
 
 _UPGRADE_MS: Final = 10_000
 """How often a run looks whether all nodes know this wait."""

@@ -19,7 +19,7 @@ from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.asking import asked_key
 from tallystick.runs.call import Call
 from tallystick.runs.contestants import Received, record_received, take_turn
-from tallystick.runs.identity import ASK, LIMIT, NOTE, SLEEP, call_name
+from tallystick.runs.identity import ASK, LIMIT, NOTE, RECEIVE, SLEEP, WAIT_FOR, call_name
 from tallystick.runs.limit_block import AROUND
 from tallystick.runs.notes import ASKED, UNSEEN, WAIT
 from tallystick.runs.questions import Question, Questions, check_answer, id_in_use
@@ -39,8 +39,6 @@ T = TypeVar("T")
 _Came: TypeAlias = Callable[[], Awaitable[int]] | None
 """Returns the cluster time of what a wait waits for, or 0 if that hasn't come. It decides races."""
 
-RECEIVE: Final = "agent.receive"
-WAIT_FOR: Final = "agent.wait_for"
 WAITS: Final = frozenset({RECEIVE, SLEEP, WAIT_FOR, "run.result", "agent.results", LIMIT, ASK})
 
 _LONGEST_NAP_S: Final = 60.0

@@ -1,11 +1,12 @@
 """An answer or an effect that has followed one result of a step says nothing about another result."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.harness import happened, has_status, poll, simulated
 from tests.simulated.workflows.test_deploys import is_held
 from tests.simulated.workflows.test_turn_inputs import turn
 
@@ -45,6 +46,14 @@ async def waiting(client, workflow, *args, **options):
     return run
 
 
+async def is_past_question(run):
+    async def look():
+        info = await run.info()
+        return info.status == "waiting" and not info.questions
+
+    await poll(look, within_s=100, what="the run is past its question")
+
+
 async def answer(client, value=True):
     async for question in client.questions(follow=True):
         await client.answer(question, value)
@@ -80,7 +89,7 @@ async def test_a_stored_approval_counts_until_an_effect_has_followed_it(cluster,
     async with client.worker(reviews, strict=True):
         run = await waiting(client, reviews, waits=waits)
         await answer(client)
-        await asyncio.sleep(30)
+        await is_past_question(run)
         happened.append("new prompt")
         await client.agent("a").send("now")
         await (is_held(run) if waits else run.result(timeout_s=600))
@@ -250,6 +259,140 @@ async def test_the_approval_of_a_turn_does_not_cover_the_one_that_repeat_begins(
         await answer(client, value=False)
         await run.result(timeout_s=600)
     assert sent() == []
+
+
+@tallystick.workflow(strict=True)
+async def waits_for_reply(agent, is_text):
+    draft = await write(prompt())
+    await (agent.ask("Any remarks?", as_type=str) if is_text else agent.receive())
+    await agent.sleep(600)
+    await send(draft)
+
+
+@pytest.mark.parametrize("changed", ["new prompt", "old and longer prompt"])
+@pytest.mark.parametrize("is_text", [True, False])
+@simulated()
+async def test_a_run_warns_if_a_message_or_a_text_may_have_approved_another_draft(cluster, client, is_text, changed):
+    async with client.worker(waits_for_reply):
+        run = await waiting(client, waits_for_reply, is_text)
+        if is_text:
+            await answer(client, "fine")
+            await is_past_question(run)
+        happened.append(changed)
+        await client.agent("a").send("fine")
+        await run.result(timeout_s=900)
+    assert ["whether that was an approval" in each for each in (await run.info()).warnings] == [True] * (
+        sent() == ["new"]
+    )
+
+
+@simulated()
+async def test_a_run_warns_if_a_rollback_gives_the_second_answer_to_the_first_draft(cluster, client):
+    async with client.worker(reviews, strict=True):
+        run = await waiting(client, reviews)
+        happened.append("new prompt")
+        await answer(client)
+        await is_held(run)
+        await run.resolve("repeat")
+        await has_status(run, "waiting")
+        happened.append("old prompt")
+        await answer(client)
+        await run.result(timeout_s=600)
+    assert ["removed or changed before a question" in each for each in (await run.info()).warnings] == [True]
+
+
+@tallystick.step
+async def write_and_send():
+    draft = await write(prompt())
+    if await tallystick.current_run().agent.ask("Send it?"):
+        await send(draft)
+
+
+@tallystick.workflow(strict=True)
+async def reviews_in_step(agent):
+    await write_and_send()
+
+
+@pytest.mark.parametrize("changed", ["new prompt", "old and longer prompt"])
+@simulated()
+async def test_an_approval_inside_a_step_does_not_send_another_draft(cluster, client, changed):
+    async with client.worker(reviews_in_step):
+        run = await client.agent("a").start(reviews_in_step)
+        async for _ in client.questions(follow=True):
+            break
+    happened.append(changed)
+    async with client.worker(reviews_in_step):
+        await answer(client)
+        if changed == "new prompt":
+            assert "may be about the earlier result" in (await is_held(run)).detail
+            await run.resolve("repeat")
+            await answer(client, value=False)
+        await run.result(timeout_s=600)
+    assert (sent(), (await run.info()).warnings) == ([] if changed == "new prompt" else ["old"], ())
+
+
+@tallystick.step
+async def polish(text):
+    return text
+
+
+@tallystick.step
+async def ask_reviewer():
+    return await tallystick.current_run().agent.ask("Send it?")
+
+
+@tallystick.workflow(strict=True)
+async def reviews_beside_other_step(agent, asks_in_step):
+    draft, _ = await asyncio.gather(write(prompt()), write("unchanged"))
+    if await (ask_reviewer() if asks_in_step else agent.ask("Send it?")):
+        await send(draft)
+
+
+@pytest.mark.parametrize("asks_in_step", [True, False])
+@simulated()
+async def test_an_unchanged_parallel_call_does_not_hide_a_changed_one(cluster, client, asks_in_step):
+    async with client.worker(reviews_beside_other_step):
+        run = await client.agent("a").start(reviews_beside_other_step, asks_in_step)
+        async for _ in client.questions(follow=True):
+            break
+    happened.append("new prompt")
+    async with client.worker(reviews_beside_other_step):
+        await answer(client)
+        assert ("may be about the earlier result" in (await is_held(run)).detail, sent()) == (True, [])
+
+
+@tallystick.workflow(strict=True)
+async def edits_steps(agent, old, new):
+    for name, text in old if prompt() == "old prompt" else new:
+        await {"write": write, "polish": polish}[name](text)
+    for reminder in range(9):
+        with suppress(TimeoutError):
+            return await agent.ask("Send it?", timeout_s=100)
+        await send(await polish(f"reminder {reminder}"))
+    return None
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "warns"),
+    [
+        ([], [("write", "a")], True),
+        ([("write", "a")], [("write", "a"), ("polish", "b")], True),
+        ([("write", "a"), ("write", "b")], [("write", "b")], True),
+        ([("write", "a")], [("polish", "b")], True),
+        ([("write", "a")], [("polish", "a")], False),
+        ([("write", "a")], [("write", "a"), ("polish", None)], False),
+        ([("write", "a"), ("polish", "b")], [("polish", "b"), ("write", "a")], False),
+    ],
+)
+@simulated()
+async def test_a_run_warns_if_it_comes_to_an_open_question_with_other_results(cluster, client, old, new, warns):
+    async with client.worker(edits_steps):
+        run = await waiting(client, edits_steps, old, new)
+        await asyncio.sleep(150)  # until its first reminder
+        happened.append("new prompt")
+        await answer(client)
+        assert await run.result(timeout_s=60)
+    assert ["changed before a question" in each for each in (await run.info()).warnings] == [True] * warns
 
 
 # Effects of another kind

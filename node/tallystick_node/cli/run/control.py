@@ -245,7 +245,7 @@ async def _retry(connection: Connection, name: str, run_id: str) -> None:
 @click.command()
 @click.argument("names", metavar="[AGENT ID]", nargs=-1, shell_complete=complete_agent)
 @click.argument("decision", type=click.Choice(["keep", "repeat"], case_sensitive=False))
-@click.option("--call", metavar="NAME", help="The stored call that the new one replaces.")
+@click.option("--call", metavar="NAME", help="The stored call that the new one replaces, or the step to keep.")
 @click.option("--hold", metavar="ID", help="The hold that you decide about. A run's later holds need it.")
 @selection_options
 @YES
@@ -264,12 +264,14 @@ def resolve(
 
     A strict run is held if its replay would repeat an effect with other arguments. With `keep`, the new call gets the
     result of the stored one. With `repeat`, the call is made with a new effect key, so the effect happens again.
-    `tallystick run list --status held` shows the held runs.
+    If a changed prompt has caused the hold, `keep --call STEP` gives that step its earlier result, so the run continues
+    as it had begun. `tallystick run list --status held` shows the held runs.
 
     \b
     Examples:
       tallystick run resolve cashier r1 keep
       tallystick run resolve keep --workflow refund
+      tallystick run resolve keep --call shop.think --workflow refund
     """
 
     async def change(client: Client, run: RunInfo) -> None:

@@ -35,7 +35,7 @@ async def answer(question: Question, dialog: ActionDialog) -> str:
     if is_hold(question.id):
         text(
             "With “keep”, the run uses the stored call. With “repeat”, the effect happens a second time, unless the "
-            "run has been cancelled."
+            "run has been cancelled. If “keep” names a changed step, that step gets its earlier result back."
         )
         form = _Form(Kind.CHOICE, tuple(_choices(cast("dict[str, JSON]", question.response_schema))))
     if form.kind is Kind.YES_NO:

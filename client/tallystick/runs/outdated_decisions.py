@@ -1,0 +1,244 @@
+"""Notice that an answer or an effect has followed a result which the run no longer has.
+
+What happened between a replaced step and its replacement rests on the earlier result: a person has approved another
+draft, or the run has paid a refund and now chooses a voucher. A strict run is held for that. If a step was only added
+or removed, or the reply was a message or a text, nothing shows that an approval is at stake, so the run gets a warning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.candidates import is_of_program, is_unmarked_effect
+from tallystick.runs.divergence import Decision
+from tallystick.runs.identity import ASK, RECEIVE, WAIT_FOR, function_in, stored_label
+from tallystick.runs.notes import DIVERGED, REPLACED, Note
+from tallystick.runs.replaced_steps import ChangedStep, Replacement
+from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.stored_calls import StoredCall
+
+if TYPE_CHECKING:
+    from tallystick.runs.call import Call
+    from tallystick.runs.replay import Control, Replay
+
+
+class OutdatedDecisions:
+    """Checks the answers and the new effects in one execution of a workflow against its replaced steps."""
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay, self._stored, self._notes = replay, replay.stored, replay.notes
+        self._steps = replay.replaced_steps
+        self._effects: list[StoredCall] = []
+        """The stored effects that the code has asked for since a step may have been replaced."""
+        self._has_message = False
+        self._checked: dict[str, tuple[int, ...]] = {}
+
+    def call_returns(self, call: Call) -> None:
+        """Record that the code gets the result of a call."""
+        if self._has_changes(call.caller.scope.chain[0]):
+            self._has_message |= call.label in (RECEIVE, WAIT_FOR)
+            if self._replay.is_effect(call) and (stored := self._stored.get(call.name)):
+                self._effects.append(stored)
+
+    async def step_to_keep(self, call: Call, passed: Sequence[StoredCall]) -> ChangedStep | None:
+        """For a hold about these stored calls, return the changed step that may have caused it."""
+        root, held_seq = call.caller.scope.chain[0], call.asked_seq or min((each.seq for each in passed), default=0)
+        if not self._has_changes(root) or self._replay.divergence.lost_tasks:
+            return None
+        return await self._steps.first_change(root, held_seq, self._accepted())
+
+    # Effects
+
+    async def check_effect(self, call: Call) -> None:
+        """Before a new effect, hold the run or warn if an effect or an approval has followed a replaced step."""
+        root, divergence = call.caller.scope.chain[0], self._replay.divergence
+        if not self._has_changes(root) or self._checked.get(call.label) == (state := self._state(root)):
+            return
+        if (has_diverged := divergence.has_noted(call)) and not divergence.is_strict:
+            return  # The run has a warning about this call.
+        if call.is_kept:
+            await self._accept(root)
+        elif answers := await self._after_other_tasks(partial(self._used_answers, root)):
+            await self._stop(call, answers[0], "with an answer that a person gave before that change")
+        elif has_diverged:
+            await self._accept(root)
+        elif effects := await self._after_other_tasks(partial(self._passed_effects, call)):
+            why = "If one effect replaces the other, both happen"
+            await self._stop(call, effects[0], f"without having asked for its stored call of {effects[0].label}. {why}")
+        elif effects := await self._after_other_tasks(partial(self._used_effects, root)):
+            self._warn(f"since this run's call of {effects[0].label}", "Check that they agree")
+        elif await self._after_other_tasks(partial(self._before_replies, root)):
+            self._warn(
+                "before a message or answer that may be about the earlier one", "Check whether that was an approval"
+            )
+        self._checked[call.label] = state
+
+    def _warn(self, when: str, advice: str) -> None:
+        self._notes.warn(
+            f"a changed step has returned another result {when}, and the run's later effects may use the new result. "
+            f"{advice}. With identified_by, a step keeps its result when its other arguments change"
+        )
+
+    def _has_changes(self, scope: Scope) -> bool:
+        """The replay of a cancelled run has its own check."""
+        return self._steps.count_suspects(scope) > 0 and not self._replay.before_cancel
+
+    def _state(self, root: Scope) -> tuple[int, ...]:
+        """While this stays the same, further effects need no check, so a long loop doesn't search again and again."""
+        return self._stored.asked_seq, self._steps.count_suspects(root), self._has_message
+
+    async def _before_replies(self, root: Scope) -> list[StoredCall]:
+        """Return the replaced steps if a message or a text has followed them. Nothing says whether that was a yes."""
+        if any(note.value["new"] for note in self._notes.of_kind(DIVERGED)):
+            return []  # The change has had its warning or decision.
+        has_reply = self._has_message or await self._used_answers(root, are_texts=True)
+        return [each.old for each in await self._undecided(root) if has_reply and not each.is_turn]
+
+    async def _used_answers(self, root: Scope, *, are_texts: bool = False) -> list[StoredCall]:
+        """Return the approvals or texts that have followed a replaced step and still count, also those in steps."""
+        replacements = await self._undecided(root)
+        if not (answers := _between(replacements, self._stored.with_label(ASK))):
+            return []
+        unasked, changed_seq = set(await self._stored.unasked(root, ASK)), max(each.seq for each in replacements)
+
+        def counts(answer: StoredCall) -> bool:
+            decided = self._notes.get(REPLACED, answer.id)
+            return answer not in unasked and (decided is None or 0 < decided.seq < changed_seq)
+
+        found = {each: await self._replay.log.find(each.name) for each in filter(counts, answers)}
+        return [
+            each for each, step in found.items() if step and step.result and isinstance(step.result, str) == are_texts
+        ]
+
+    async def _passed_effects(self, call: Call) -> list[StoredCall]:
+        root, candidates = call.caller.scope.chain[0], self._replay.divergence.candidates
+        if not (found := [each for each in await self._undecided(root) if not each.is_turn]):
+            return []
+        effects = await candidates.unasked_effects(await candidates.unasked(root), root, with_unmarked=True)
+        if any(each.label == stored_label(call.label) for each in effects):
+            return []  # The code says what identifies these calls, so they are items that come in another order.
+        return _between(found, effects)
+
+    async def _used_effects(self, root: Scope) -> list[StoredCall]:
+        return _between([each for each in await self._undecided(root) if not each.is_turn], self._effects)
+
+    async def _stop(self, call: Call, stored: StoredCall, how: str) -> None:
+        root = call.caller.scope.chain[0]
+        changed = ", ".join(sorted({each.old.label for each in await self._undecided(root)}))
+        problem = f"a changed call of {changed} has returned another result, and it now calls {call.label} {how}"
+        await cast("Control", self._replay.control).admit(call)  # A cancel may have come during the search.
+        self._replay.divergence.checked.add(call)  # A decision then applies even if the arguments change again.
+        try:
+            decision = await self._decide(call, replace(stored, can_be_kept=False), problem)
+        finally:
+            self._replay.divergence.checked.remove(call)
+        await self._accept(root, [decision.hold] if decision else [])
+
+    async def _undecided(self, root: Scope) -> list[Replacement]:
+        accepted = self._accepted()
+        return [each for each in await self._steps.find(root) if digest_of(each.name) not in accepted]
+
+    def _accepted(self) -> set[str]:
+        return {each for note in self._notes.of_kind(REPLACED) for each in note.value.get("accepted", ())}
+
+    async def _accept(self, root: Scope, holds: Sequence[Note] = ()) -> None:
+        """Note that a decision or a warning covers the steps that have been replaced so far."""
+        if (ids := [digest_of(each.name) for each in await self._undecided(root)]) or holds:
+            self._notes.replace(REPLACED, digest_of([*ids]), {"accepted": ids}, holds)
+
+    # Answers
+
+    async def is_answer_outdated(self, call: Call, results_before: int) -> bool:
+        """Hold the run or warn, if the steps before a question have changed. Return True to ask that question again.
+
+        Args:
+            results_before: how many results its scope had got when the code came to the question.
+        """
+        scope, asked_seq = call.caller.scope, call.asked_seq
+        if decided := self._notes.get(REPLACED, digest_of(call.name)):
+            if decided.value["asks_again"]:
+                return True
+            asked_seq = decided.seq
+        if not asked_seq or self._replay.before_cancel:
+            return False
+        # A framework's turn has its own check of what the code around it has given it.
+        in_turn = any(not is_of_program(scope, function_in(each.inside)) for each in scope.chain[1:])
+        scopes = list(filter(self._has_changes, scope.chain[1:] if in_turn else scope.chain))
+        is_newest = not call.outcome_seq or call.name == self._stored.with_label(ASK)[-1].name
+        if not (scopes or is_newest):
+            return False
+
+        async def replaced() -> list[StoredCall]:
+            with scope.order.looking():
+                found = [each for around in scopes for each in await self._steps.find(around)]
+                steps = [each.old for each in found if each.surrounds(asked_seq)]
+                return steps if steps and not await self._has_acted_since(scope, call.outcome_seq) else []
+
+        async with cast("Control", self._replay.control).calling(scope):
+            with outside_runs():
+                if steps := await self._after_other_tasks(replaced):
+                    return await self._asks_again(call, steps[-1])
+                if is_newest and not decided:
+                    await self.warn_of_other_steps(scope, results_before, asked_seq, call.outcome_seq)
+                return False
+
+    async def warn_of_other_steps(
+        self, scope: Scope, results_before: int, asked_seq: float, answer_seq: int = 0
+    ) -> None:
+        """Warn if the code has come to a question with other results than it had when it asked that question."""
+
+        async def changed() -> list[StoredCall]:
+            with scope.order.looking():
+                steps = await self._steps.added_or_removed(scope, results_before, asked_seq)
+                return steps if steps and not await self._has_acted_since(scope, answer_seq) else []
+
+        if steps := await self._after_other_tasks(changed):
+            self._notes.warn(
+                f"a call of {steps[0].label} was added, removed or changed before a question that this run had already "
+                "asked, and the run has used the answer. That is right if the question shows everything that the "
+                "person approves. Otherwise, check what the run has done next"
+            )
+
+    async def _asks_again(self, question: Call, replaced: StoredCall) -> bool:
+        key = digest_of(question.name)
+        problem = (
+            f"it gets the answer to a question that was asked before a changed call of {replaced.label} returned "
+            "another result, so that answer may be about the earlier result"
+        )
+        decision = await self._decide(question, StoredCall(question.name, key), problem)
+        asks_again = bool(decision and not decision.keeps)
+        self._notes.replace(REPLACED, key, {"asks_again": asks_again}, [decision.hold] if decision else [])
+        await self._notes.write()
+        return asks_again
+
+    async def _has_acted_since(self, scope: Scope, answer_seq: int) -> bool:
+        """Return whether an effect has followed a stored answer. Outside steps, only a further effect is then held."""
+        if scope.inside or not answer_seq:
+            return False
+        later = (each for each in await self._replay.divergence.candidates.unasked(scope) if each.seq > answer_seq)
+        return any(each.origin.effect or each.lasting or is_unmarked_effect(each) for each in later)
+
+    async def _after_other_tasks(self, find: Callable[[], Awaitable[list[StoredCall]]]) -> list[StoredCall]:
+        return (found := await find()) and await self._replay.divergence.after_other_tasks(found, find)
+
+    async def _decide(self, call: Call, stored: StoredCall, problem: str) -> Decision | None:
+        decide = self._replay.divergence.decide
+        decision = await decide(call, [stored], problem) if decide else None
+        if decision is None:
+            self._notes.warn(
+                f"a run goes another way in its replay: {problem}. Use a workflow with strict=True to stop it there, "
+                "or say with identified_by which arguments identify the changed step"
+            )
+        return decision
+
+
+def _between(replacements: list[Replacement], calls: Iterable[StoredCall]) -> list[StoredCall]:
+    """Return the calls after the first replaced step and before the last replacement, the oldest first."""
+    if not replacements:
+        return []
+    first_seq, last_seq = min(each.old.seq for each in replacements), max(each.seq for each in replacements)
+    return sorted((each for each in calls if first_seq < each.seq < last_seq), key=lambda each: each.seq)

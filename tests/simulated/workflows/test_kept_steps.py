@@ -1,0 +1,158 @@
+"""With `keep --call STEP`, a held run continues with the result that its changed step had before a deploy."""
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.test_replaced_steps import answer, give_voucher, prompt, sent, waiting
+from tests.simulated.workflows.test_turn_inputs import turn
+
+pytestmark = pytest.mark.slow
+
+
+@tallystick.step(name="model")
+async def model(text):
+    return text.replace(" prompt", "")
+
+
+@tallystick.step
+async def post(text, *, effect_key):
+    happened.append(text)
+
+
+async def one_call():
+    return await model(prompt())
+
+
+async def two_calls():
+    return await model(await one_call())
+
+
+async def second_call():
+    await model("unchanged")
+    return await one_call()
+
+
+async def inserted_call():
+    if prompt() == "new prompt":
+        await model("inserted")
+    return await one_call()
+
+
+async def parallel_calls():
+    return (await asyncio.gather(one_call(), model(f"other {prompt()}")))[0]
+
+
+DRAFTS = {each.__name__: each for each in (one_call, two_calls, second_call, inserted_call, parallel_calls)}
+
+USES = {
+    "nothing": lambda _: asyncio.sleep(0),
+    "effect": post,
+    "choice": lambda draft: post(draft) if draft == "old" else give_voucher(1),
+    "turn": turn,
+}
+
+
+@tallystick.workflow(strict=True)
+async def publishes(agent, how="one_call", use="nothing"):
+    draft = await DRAFTS[how]()
+    await USES[use](draft)
+    try:
+        await agent.ask("Publish it?")
+        await post(await model(f"published {draft}"))
+        await agent.receive()
+    except asyncio.CancelledError:
+        await post(f"withdrawn {draft}")
+        raise
+    return draft
+
+
+async def held(client, *args):
+    run = await waiting(client, publishes, *args)
+    happened[:] = ["new prompt"]
+    await answer(client)
+    await is_held(run)
+    return run
+
+
+@pytest.mark.parametrize(
+    ("how", "use"), [*(("one_call", use) for use in USES), ("two_calls", "nothing"), ("second_call", "effect")]
+)
+@simulated()
+async def test_one_decision_lets_the_run_publish_the_approved_draft(cluster, client, how, use):
+    async with client.worker(publishes):
+        run = await held(client, how, use)
+        assert "keep --call model`" in (await run.info()).detail
+    await run.resolve("keep", call="model")
+    assert (await client.check_runs(publishes))[0].is_safe
+    async with client.worker(publishes):
+        await has_status(run, "waiting")
+        assert (await client.check_runs(publishes))[0].is_safe
+        await client.agent("a").send("thanks")
+        assert await run.result(timeout_s=60) == "old"
+    assert (sent(), (await run.info()).warnings) == (["published old"], ())
+
+
+@pytest.mark.parametrize("is_early", [True, False])
+@simulated()
+async def test_a_cleanup_gets_the_kept_result(cluster, client, is_early):
+    async with client.worker(publishes):
+        run = await held(client, "two_calls", "effect")
+    await run.resolve("keep", call="model")
+    if not is_early:
+        async with client.worker(publishes):
+            await has_status(run, "waiting")
+    await run.cancel()
+    async with client.worker(publishes):
+        await has_status(run, "cancelled")
+    assert (sent(), (await run.info()).warnings) == (["published old", "withdrawn old"][is_early:], ())
+
+
+@pytest.mark.parametrize("is_before_decision", [True, False])
+@pytest.mark.parametrize("changed", ["old prompt", "newest prompt"])
+@simulated()
+async def test_a_further_deploy_leads_to_the_same_result(cluster, client, changed, is_before_decision):
+    async with client.worker(publishes):
+        run = await held(client, "two_calls")
+        happened.extend([changed] * is_before_decision)
+        await run.resolve("keep", call="model")
+        await has_status(run, "waiting")
+        happened.append(changed)
+        await client.agent("a").send("thanks")
+        if changed == "newest prompt":
+            await run.resolve("keep", call="model", hold=(await is_held(run)).hold)
+        assert await run.result(timeout_s=60) == "old"
+    assert (sent(), (await run.info()).warnings) == (["published old"], ())
+
+
+@pytest.mark.parametrize("how", ["inserted_call", "parallel_calls"])
+@simulated()
+async def test_a_step_cannot_be_kept_if_another_call_might_get_its_result(cluster, client, how):
+    async with client.worker(publishes):
+        run = await held(client, how)
+        assert "--call model" not in (await run.info()).detail
+        with pytest.raises(tallystick.Invalid):
+            await run.resolve("keep", call="model")
+
+
+@tallystick.workflow(strict=True)
+async def posts_each(agent):
+    for name in "abc":
+        await post(await model(f"{name} {prompt()}"))
+        if name == "b":
+            await agent.receive()
+
+
+@simulated()
+async def test_each_item_of_a_loop_keeps_its_own_result(cluster, client):
+    async with client.worker(posts_each):
+        run = await waiting(client, posts_each)
+        happened.append("new prompt")
+        await client.agent("a").send("continue")
+        for _ in "ab":
+            await run.resolve("keep", call="model", hold=(await is_held(run)).hold)
+        await run.result(timeout_s=60)
+    assert (sent(), (await run.info()).warnings) == (["a old", "b old", "c new"], ())
