@@ -1,4 +1,4 @@
-"""A run's warnings about a tool's lost change to the context, and about its lost question."""
+"""Warnings about a tool's lost change to the context, its lost question, and its time in a queue."""
 
 import asyncio
 
@@ -7,10 +7,16 @@ import pytest
 import tallystick
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.loop_checks import PROGRAM, execute, replayed, take_time
+from tests.integrations.subagent_limits import ONE
+
+
+@tallystick.step(limit=ONE)
+async def use_permit(seconds):
+    await asyncio.sleep(seconds)
 
 
 class ToolWarnings:
-    async def call(self, tool, context=None, timeout_s=None):
+    async def call(self, tool, context=None, timeout_s=None, **options):
         """Run an agent that calls this tool once, with the framework's own timeout."""
         raise NotImplementedError
 
@@ -47,3 +53,20 @@ class ToolWarnings:
 
         PROGRAM["body"] = body
         assert ["before its question was answered" in each for each in simulate(scenario)] == [True] * (not is_answered)
+
+    @pytest.mark.parametrize(
+        ("timeout_s", "tool_calls", "has_run"),
+        [(4, {}, False), (4, {"timeout_s": 3}, False), (20, {"timeout_s": 3}, True), (4, {"limit": ONE}, True)],
+    )
+    def test_a_timeout_warns_if_it_counts_the_wait_for_a_permit(self, timeout_s, tool_calls, has_run):
+        finished = []
+
+        async def pay() -> None:
+            finished.append(await (take_time if "limit" in tool_calls else use_permit)(1))
+
+        async def body(_agent):
+            await asyncio.gather(use_permit(9), self.call(pay, timeout_s=timeout_s, tool_calls=tool_calls))
+
+        execute(body)
+        assert len(finished) == has_run
+        assert ["for a permit" in each for each in PROGRAM["warnings"]] == [True] * (not has_run)

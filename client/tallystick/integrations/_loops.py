@@ -60,6 +60,7 @@ from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
+from tallystick.runs.step_clock import StepClock
 from tallystick.runs.step_function import step_function
 from tallystick.runs.step_limit import StepLimit
 from tallystick.runs.stored_calls import StoredCall
@@ -657,22 +658,39 @@ def tally(shared: object, added: object) -> None:
             count(added)
 
 
+class _PermitWatch(StepClock):
+    """Stands in for a tool's clock, if it has one, since each wait for a permit stops the clocks around it."""
+
+    def __init__(self, clock: StepClock | None) -> None:
+        super().__init__(0, lambda _left_s: None, stops_for_questions=True)
+        self._clock, self.has_waited = clock, False
+
+    @contextmanager
+    def stopped(self, *, restarts: bool = False) -> Iterator[None]:
+        self.has_waited |= not restarts  # Only a question restarts a clock.
+        with self._clock.stopped(restarts=restarts) if self._clock else nullcontext():
+            yield
+
+
 @contextmanager
 def checked_tool(name: str, context: object, timeout_s: float | None) -> Iterator[dict[str, bool]]:
-    """Warn if the agent's context changes during a tool, or if the framework's timeout cuts off the tool's question.
+    """Warn if the agent's context changes during a tool, or if the framework's timeout counts one of its waits.
 
     The caller stores the yielded dict with the tool's result, for `check_skipped_tool`.
     """
     scope, before, found = _scope(), outline(context), dict[str, bool]()
     began_s = scope.run.loop.time()
+    scope.clock = watch = _PermitWatch(scope.clock)
     yield found
     if outline(context) != before:
         found[_CHANGED_CONTEXT] = True
         warn_once(_CONTEXT_WARNING.format(name))
-    if timeout_s is not None and scope.run.loop.time() >= began_s + timeout_s and has_open_question(scope):
+    is_late = timeout_s is not None and scope.run.loop.time() >= began_s + timeout_s
+    if is_late and ((asks := has_open_question(scope)) or watch.has_waited):
+        when = "before its question was answered" if asks else "and has counted its wait for a permit of a limit"
         scope.run.warn(
-            f"the framework's timeout has ended the tool {name!r} before its question was answered. "
-            'Use tool_calls={"timeout_s": ...} instead, which leaves out the time that a person takes'
+            f"the framework's timeout has ended the tool {name!r} {when}. "
+            'Use tool_calls={"timeout_s": ...} instead, which leaves out the waits for people and permits'
         )
 
 

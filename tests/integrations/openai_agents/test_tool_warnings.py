@@ -10,6 +10,6 @@ pytestmark = pytest.mark.slow
 
 
 class TestWarnings(ToolWarnings):
-    async def call(self, tool, context=None, timeout_s=None):
+    async def call(self, tool, context=None, timeout_s=None, **options):
         bot = Agent(name="bot", model=calling(tool.__name__), tools=[function_tool(tool, timeout=timeout_s)])
-        await answer(bot, context=context)
+        await answer(bot, context=context, **options)

@@ -19,13 +19,13 @@ from tests.integrations.made_defaults import Invoice, OutputDefaults, results_of
 pytestmark = pytest.mark.slow
 
 
-def sending(sent, *capabilities, **options):
+def sending(sent, *capabilities, tool_calls=None, **options):
     async def stream(messages, info):
         tools, text = [*info.function_tools, *info.output_tools], json.dumps(sent)
         yield {0: DeltaToolCall(tools[0].name, text)} if tools and len(messages) == 1 else text
 
-    model = FunctionModel(stream_function=stream)
-    return Agent(model, name="bot", capabilities=[TallystickDurability(), *capabilities], **options)
+    model, durability = FunctionModel(stream_function=stream), TallystickDurability(tool_calls=tool_calls)
+    return Agent(model, name="bot", capabilities=[durability, *capabilities], **options)
 
 
 class TestOutput(OutputDefaults):

@@ -9,5 +9,5 @@ pytestmark = pytest.mark.slow
 
 
 class TestWarnings(ToolWarnings):
-    async def call(self, tool, context=None, timeout_s=None):
-        await sending({}, tools=[tool], tool_timeout=timeout_s).run("go", deps=context)
+    async def call(self, tool, context=None, timeout_s=None, **options):
+        await sending({}, tools=[tool], tool_timeout=timeout_s, **options).run("go", deps=context)
