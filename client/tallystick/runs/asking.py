@@ -71,6 +71,9 @@ class Asking:
         self.people, self.has_asked, self.has_own_ids = people, False, False
         self._agent, self._replay, self._unix_ms, self._wait, self._token = agent, replay, unix_ms, wait, token
         self._results_before: dict[str, int] = {}
+        """For each question, how many results of steps its scope had got when the code first came to it."""
+        self._last_digests: dict[str, str] = {}
+        """By an id that the code has chosen, the last question that was answered under it."""
 
     @property
     def has_ever_had_own_ids(self) -> bool:
@@ -95,20 +98,43 @@ class Asking:
         digest = digest_of([caller.scope.inside, value, schema, *([] if own_id is None else [own_id])])
         while True:  # Each further round needs a person's decision.
             call = Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0, own_id=own_id)
-            results_before = self._replay.replaced_steps.count_results(caller.scope)
-            try:
-                answer = await self._replay.call(call, make)
-            finally:  # After a timeout, the code may make further steps before it waits for the same question again.
-                results_before = self._results_before.setdefault(own_id or call.name, results_before)
-            call.asked_seq = self._asked_seq(call, answer)
-            if not await self._replay.outdated.is_answer_outdated(call, results_before):
+            if not self._token:
+                return await self._replay.call(call, make)
+            answer, is_outdated = await self._checked_answer(call, make)
+            if not is_outdated:
                 return answer
             digest, own_id = digest_of(["again", call.name]), None
 
-    def _asked_seq(self, call: Call, answer: JSON) -> int:
-        """Return where an earlier execution has asked a question. Return 0 for a no, or a text that it has used."""
-        if not self._token or answer is False or (call.outcome_seq and isinstance(answer, str)):
-            return 0
+    async def _checked_answer(self, call: Call, make: Callable[[Call], Awaitable[JSON]]) -> tuple[JSON, bool]:
+        """Return the answer to a workflow's question, and whether a person has decided that it must be asked again."""
+        replay = self._replay
+        results_before = replay.replaced_steps.count_results(call.caller.scope)
+        try:
+            answer = await replay.call(call, make)
+        except TimeoutError:
+            replay.outdated.add_reply(self._asked_seq(call))
+            raise
+        finally:  # After a timeout, the code may make further steps before it waits for the same question again.
+            results_before = self._results_before.setdefault(call.own_id or call.name, results_before)
+        if answer is False or (call.outcome_seq and isinstance(answer, str)):
+            replay.outdated.add_reply(self._asked_seq(call))
+        else:
+            call.asked_seq = self._asked_seq(call)
+        if call.own_id:
+            self._warn_if_reused(call, call.own_id)
+        return answer, await replay.outdated.is_answer_outdated(call, results_before)
+
+    def _warn_if_reused(self, call: Call, own_id: str) -> None:
+        is_same_question = self._last_digests.get(own_id) == call.digest
+        self._last_digests[own_id] = call.digest
+        if is_same_question and call.count > 1:
+            self._replay.notes.warn(
+                "a workflow has asked the same question under the same id again, so one answer has counted twice. If "
+                "each item of a loop needs its own answer, put the item into the question, or leave out the id"
+            )
+
+    def _asked_seq(self, call: Call) -> int:
+        """Return where an earlier execution has asked a question, or 0."""
         question_id = call.own_id or id_in_workflow(self._token, call.name)
         retries, owner = self._replay.retries, call.key if call.own_id else ""
         keys = [asked_key(question_id, retries), *(asked_key(question_id, each, owner) for each in range(retries))]

@@ -1,16 +1,73 @@
-"""Notice that a step runs again without the question at which it has waited. The adapters check their own tools."""
+"""Notice that a workflow or a step runs again without a question that it has asked. Adapters check their own tools."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import cached_property
+from typing import NamedTuple
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, NotFound
-from tallystick.runs.identity import ASK, ONCE
-from tallystick.runs.notes import ASKED, Note
+from tallystick.runs.candidates import is_of_program
+from tallystick.runs.identity import ASK, ONCE, function_in
+from tallystick.runs.notes import ASKED, Note, Notes
 from tallystick.runs.scope import Action, Scope, outside_runs
+from tallystick.runs.stored_calls import StoredCall
+
+
+class Asked(NamedTuple):
+    """What a workflow notes about a question.
+
+    Attributes:
+        call, outermost: the name of its call, and that of the outermost step around it or else the same name.
+        epoch: that of the execution which has asked it.
+    """
+
+    id: str
+    call: str
+    outermost: str
+    epoch: int
+
+
+class SkippedQuestions:
+    """Finds the questions of a workflow's earlier executions that have got a no, and that its code hasn't come to."""
+
+    def __init__(self, notes: Notes) -> None:
+        self._notes = notes
+        self._is_declined: dict[Asked, bool] = {}
+
+    async def declined(self, root: Scope) -> list[StoredCall]:
+        """Return those questions, unless a later execution has asked another one, such as a reworded one."""
+        for asked, note in list(self._left.items()):  # It only shrinks, so a long loop doesn't search again and again.
+            label = function_in(asked.outermost)
+            counts = (label == ASK or is_of_program(root, label)) and not self._notes.follows_retried_failure(note.seq)
+            if not counts or digest_of(asked.outermost) in root.asked or not await self._has_got_no(root, asked):
+                self._left.pop(asked, None)
+        if self._left:
+            epoch = max((each.epoch for each in self._noted() if digest_of(each.outermost) in root.asked), default=0)
+            self._left = {asked: note for asked, note in self._left.items() if asked.epoch >= epoch}
+        return [StoredCall(each.call, digest_of(each.outermost), note.step) for each, note in self._left.items()]
+
+    @cached_property
+    def _left(self) -> dict[Asked, Note]:
+        return {asked: note for asked, note in self._noted().items() if note.seq}
+
+    def _noted(self) -> dict[Asked, Note]:
+        return {
+            Asked(**note.value["question"]): note for note in self._notes.of_kind(ASKED) if "question" in note.value
+        }
+
+    async def _has_got_no(self, root: Scope, asked: Asked) -> bool:
+        if asked not in self._is_declined:
+            found, people = await root.run.replay.log.find(asked.call), root.run.asking.people
+            answer = found.result if found else None
+            if people and answer is None:
+                with suppress(TimeoutError, NotFound):
+                    answer = await people.wait(root.run.agent[1], asked.id, 0)
+            self._is_declined[asked] = answer is False
+        return self._is_declined[asked]
 
 
 async def call_with_answers(step: Scope, label: str, function: Callable[[], Awaitable[JSON]]) -> JSON:

@@ -81,6 +81,7 @@ class Note:
         key: says what it is about. A run has one note of each kind for a key.
         cause: that of its entries in the log.
         seq: its place in the log, if an earlier execution wrote it; otherwise 0.
+        step: its entry, likewise; otherwise None.
         was_sent: it may be stored.
     """
 
@@ -90,6 +91,7 @@ class Note:
     value: dict[str, Any]
     cause: str = ""
     seq: int = 0
+    step: EarlierStep | None = None
     was_sent: bool = False
 
 
@@ -116,7 +118,7 @@ class Notes:
             self._last_number = max(self._last_number, number)
             if step.is_completed and (stored := await self._log.find(step.name)) is not None:
                 value = cast("dict[str, Any]", stored.result)
-                found.append(Note(step.name, _KINDS[label], key, value, seq=step.ended_seq, was_sent=True))
+                found.append(Note(step.name, _KINDS[label], key, value, seq=step.ended_seq, step=step, was_sent=True))
         forgotten = {name: note.seq for note in found if note.kind != OBJECT for name in note.value.get("names", ())}
         self._by_kind.clear()
         for note in found:

@@ -1,8 +1,9 @@
 """Notice that an answer or an effect has followed a result which the run no longer has.
 
 What happened between a replaced step and its replacement rests on the earlier result: a person has approved another
-draft, or the run has paid a refund and now chooses a voucher. A strict run is held for that. If a step was only added
-or removed, or the reply was a message or a text, nothing shows that an approval is at stake, so the run gets a warning.
+draft, or the run has paid a refund and now chooses a voucher. A strict run is held for that, and also if its code
+skips a question that has got a no. If a step was only added or removed, or the reply was a message or a text, nothing
+shows that an approval is at stake, so the run gets a warning.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from tallystick._model.digests import digest_of
 from tallystick.runs.candidates import is_of_program, is_unmarked_effect
 from tallystick.runs.divergence import Decision
 from tallystick.runs.identity import ASK, RECEIVE, WAIT_FOR, function_in, stored_label
-from tallystick.runs.notes import DIVERGED, REPLACED, Note
+from tallystick.runs.lost_questions import SkippedQuestions
+from tallystick.runs.notes import DIVERGED, REPLACED
 from tallystick.runs.replaced_steps import ChangedStep, Replacement
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
@@ -31,10 +33,12 @@ class OutdatedDecisions:
 
     def __init__(self, replay: Replay) -> None:
         self._replay, self._stored, self._notes = replay, replay.stored, replay.notes
-        self._steps = replay.replaced_steps
+        self._steps, self._skipped = replay.replaced_steps, SkippedQuestions(replay.notes)
         self._effects: list[StoredCall] = []
         """The stored effects that the code has asked for since a step may have been replaced."""
         self._has_message = False
+        self._asked_seqs: set[int] = set()
+        """Where earlier executions asked the questions that have ended without an approval."""
         self._checked: dict[str, tuple[int, ...]] = {}
 
     def call_returns(self, call: Call) -> None:
@@ -43,6 +47,10 @@ class OutdatedDecisions:
             self._has_message |= call.label in (RECEIVE, WAIT_FOR)
             if self._replay.is_effect(call) and (stored := self._stored.get(call.name)):
                 self._effects.append(stored)
+
+    def add_reply(self, asked_seq: int) -> None:
+        """Record that a question has ended with a no, a stored text or a timeout. Even these can allow an effect."""
+        self._asked_seqs.add(asked_seq)
 
     async def step_to_keep(self, call: Call, passed: Sequence[StoredCall]) -> ChangedStep | None:
         """For a hold about these stored calls, return the changed step that may have caused it."""
@@ -56,6 +64,7 @@ class OutdatedDecisions:
     async def check_effect(self, call: Call) -> None:
         """Before a new effect, hold the run or warn if an effect or an approval has followed a replaced step."""
         root, divergence = call.caller.scope.chain[0], self._replay.divergence
+        await self._check_skipped_work(call)
         if not self._has_changes(root) or self._checked.get(call.label) == (state := self._state(root)):
             return
         if (has_diverged := divergence.has_noted(call)) and not divergence.is_strict:
@@ -63,12 +72,11 @@ class OutdatedDecisions:
         if call.is_kept:
             await self._accept(root)
         elif answers := await self._after_other_tasks(partial(self._used_answers, root)):
-            await self._stop(call, answers[0], "with an answer that a person gave before that change")
+            await self._stop_after_change(call, answers[0], "with an answer that a person gave before that change")
         elif has_diverged:
             await self._accept(root)
-        elif effects := await self._after_other_tasks(partial(self._passed_effects, call)):
-            why = "If one effect replaces the other, both happen"
-            await self._stop(call, effects[0], f"without having asked for its stored call of {effects[0].label}. {why}")
+        elif effects := await self._after_other_tasks(partial(self._effects_of_replaced, call)):
+            await self._stop_after_change(call, effects[0], _passing(effects[0]))
         elif effects := await self._after_other_tasks(partial(self._used_effects, root)):
             self._warn(f"since this run's call of {effects[0].label}", "Check that they agree")
         elif await self._after_other_tasks(partial(self._before_replies, root)):
@@ -76,6 +84,30 @@ class OutdatedDecisions:
                 "before a message or answer that may be about the earlier one", "Check whether that was an approval"
             )
         self._checked[call.label] = state
+        await self._steps.note_replacements(root)
+
+    async def _check_skipped_work(self, call: Call) -> None:
+        """Stop a new effect if the code has skipped a no, or if a rollback has left the effects of the newer code."""
+        root = call.caller.scope.chain[0]
+        if not self._replay.control or self._replay.before_cancel or call.is_kept:
+            return
+
+        async def declined() -> list[StoredCall]:
+            return self._not_accepted(await self._skipped.declined(root))
+
+        async def left_effects() -> list[StoredCall]:
+            if self._replay.divergence.has_noted(call):
+                return []
+            return self._not_accepted(await self._passed_effects(call, self._steps.rolled_back(root)))
+
+        if passed := await self._after_other_tasks(declined):
+            problem = f"it calls {call.label} without having come to a question that a person has answered with no"
+            await self._stop(call, passed[0], problem, [passed[0].id])
+        elif passed := await self._after_other_tasks(left_effects):
+            problem = (
+                f"a rollback has given a step its earlier result, and it now calls {call.label} {_passing(passed[0])}"
+            )
+            await self._stop(call, passed[0], problem, [each.id for each in passed])
 
     def _warn(self, when: str, advice: str) -> None:
         self._notes.warn(
@@ -89,17 +121,17 @@ class OutdatedDecisions:
 
     def _state(self, root: Scope) -> tuple[int, ...]:
         """While this stays the same, further effects need no check, so a long loop doesn't search again and again."""
-        return self._stored.asked_seq, self._steps.count_suspects(root), self._has_message
+        return self._stored.asked_seq, self._steps.count_suspects(root), self._has_message, len(self._asked_seqs)
 
     async def _before_replies(self, root: Scope) -> list[StoredCall]:
-        """Return the replaced steps if a message or a text has followed them. Nothing says whether that was a yes."""
+        """Return the replaced steps that a message or another reply has followed, which may have meant yes."""
         if any(note.value["new"] for note in self._notes.of_kind(DIVERGED)):
             return []  # The change has had its warning or decision.
-        has_reply = self._has_message or await self._used_answers(root, are_texts=True)
-        return [each.old for each in await self._undecided(root) if has_reply and not each.is_turn]
+        steps = (each for each in await self._undecided(root) if not each.is_turn)
+        return [each.old for each in steps if self._has_message or any(map(each.surrounds, self._asked_seqs))]
 
-    async def _used_answers(self, root: Scope, *, are_texts: bool = False) -> list[StoredCall]:
-        """Return the approvals or texts that have followed a replaced step and still count, also those in steps."""
+    async def _used_answers(self, root: Scope) -> list[StoredCall]:
+        """Return the approvals that have followed a replaced step and still count, also those inside steps."""
         replacements = await self._undecided(root)
         if not (answers := _between(replacements, self._stored.with_label(ASK))):
             return []
@@ -110,13 +142,15 @@ class OutdatedDecisions:
             return answer not in unasked and (decided is None or 0 < decided.seq < changed_seq)
 
         found = {each: await self._replay.log.find(each.name) for each in filter(counts, answers)}
-        return [
-            each for each, step in found.items() if step and step.result and isinstance(step.result, str) == are_texts
-        ]
+        return [each for each, step in found.items() if step and step.result and not isinstance(step.result, str)]
 
-    async def _passed_effects(self, call: Call) -> list[StoredCall]:
+    async def _effects_of_replaced(self, call: Call) -> list[StoredCall]:
+        found = await self._undecided(call.caller.scope.chain[0])
+        return await self._passed_effects(call, [each for each in found if not each.is_turn])
+
+    async def _passed_effects(self, call: Call, found: list[Replacement]) -> list[StoredCall]:
         root, candidates = call.caller.scope.chain[0], self._replay.divergence.candidates
-        if not (found := [each for each in await self._undecided(root) if not each.is_turn]):
+        if not found:
             return []
         effects = await candidates.unasked_effects(await candidates.unasked(root), root, with_unmarked=True)
         if any(each.label == stored_label(call.label) for each in effects):
@@ -126,17 +160,25 @@ class OutdatedDecisions:
     async def _used_effects(self, root: Scope) -> list[StoredCall]:
         return _between([each for each in await self._undecided(root) if not each.is_turn], self._effects)
 
-    async def _stop(self, call: Call, stored: StoredCall, how: str) -> None:
-        root = call.caller.scope.chain[0]
-        changed = ", ".join(sorted({each.old.label for each in await self._undecided(root)}))
+    async def _stop_after_change(self, call: Call, stored: StoredCall, how: str) -> None:
+        found = await self._undecided(call.caller.scope.chain[0])
+        changed = ", ".join(sorted({each.old.label for each in found}))
         problem = f"a changed call of {changed} has returned another result, and it now calls {call.label} {how}"
+        await self._stop(call, stored, problem, [digest_of(each.name) for each in found])
+
+    async def _stop(self, call: Call, stored: StoredCall, problem: str, ids: list[str]) -> None:
+        """Hold the run or warn. Afterwards, the calls with these ids count as accepted."""
         await cast("Control", self._replay.control).admit(call)  # A cancel may have come during the search.
         self._replay.divergence.checked.add(call)  # A decision then applies even if the arguments change again.
         try:
             decision = await self._decide(call, replace(stored, can_be_kept=False), problem)
         finally:
             self._replay.divergence.checked.remove(call)
-        await self._accept(root, [decision.hold] if decision else [])
+        self._notes.replace(REPLACED, digest_of([*ids]), {"accepted": ids}, [decision.hold] if decision else [])
+
+    def _not_accepted(self, calls: list[StoredCall]) -> list[StoredCall]:
+        accepted = self._accepted() if calls else ()
+        return [each for each in calls if each.id not in accepted]
 
     async def _undecided(self, root: Scope) -> list[Replacement]:
         accepted = self._accepted()
@@ -145,10 +187,10 @@ class OutdatedDecisions:
     def _accepted(self) -> set[str]:
         return {each for note in self._notes.of_kind(REPLACED) for each in note.value.get("accepted", ())}
 
-    async def _accept(self, root: Scope, holds: Sequence[Note] = ()) -> None:
+    async def _accept(self, root: Scope) -> None:
         """Note that a decision or a warning covers the steps that have been replaced so far."""
-        if (ids := [digest_of(each.name) for each in await self._undecided(root)]) or holds:
-            self._notes.replace(REPLACED, digest_of([*ids]), {"accepted": ids}, holds)
+        if ids := [digest_of(each.name) for each in await self._undecided(root)]:
+            self._notes.replace(REPLACED, digest_of([*ids]), {"accepted": ids})
 
     # Answers
 
@@ -230,10 +272,14 @@ class OutdatedDecisions:
         decision = await decide(call, [stored], problem) if decide else None
         if decision is None:
             self._notes.warn(
-                f"a run goes another way in its replay: {problem}. Use a workflow with strict=True to stop it there, "
-                "or say with identified_by which arguments identify the changed step"
+                f"a run goes another way in its replay: {problem}. Use a workflow with strict=True to stop it there. "
+                "With identified_by, a step keeps its result when its other arguments change"
             )
         return decision
+
+
+def _passing(effect: StoredCall) -> str:
+    return f"without having asked for its stored call of {effect.label}. If one effect replaces the other, both happen"
 
 
 def _between(replacements: list[Replacement], calls: Iterable[StoredCall]) -> list[StoredCall]:

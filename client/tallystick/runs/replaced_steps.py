@@ -13,13 +13,14 @@ import math
 from collections import Counter, deque
 from collections.abc import Container
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.candidates import is_of_program
 from tallystick.runs.identity import stored_label
-from tallystick.runs.notes import KEPT
+from tallystick.runs.notes import KEPT, REPLACED
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 
@@ -127,6 +128,26 @@ class ReplacedSteps:
             if passed and passed[0].epoch < new.epoch and await self._differ(old := passed.popleft(), new):
                 found.append(Replacement(old, new.name, new.seq))
         return found
+
+    async def note_replacements(self, root: Scope) -> None:
+        """Remember the replaced steps before an effect that may rest on their new results."""
+        for each in await self.find(root):
+            if not (each.is_turn or self._notes.get(REPLACED, key := digest_of([each.old.name, each.name]))):
+                self._notes.add(REPLACED, key, {"stored": each.old.name, "new": each.name})
+
+    def rolled_back(self, root: Scope) -> list[Replacement]:
+        """Return those pairs the other way round, if the code asks for the older call again."""
+        return [
+            Replacement(new, old.name, math.inf)
+            for old, new in self._noted_pairs
+            if new.is_unasked(root) and not old.is_unasked(root)
+        ]
+
+    @cached_property
+    def _noted_pairs(self) -> list[tuple[StoredCall, StoredCall]]:
+        noted = (note.value for note in self._notes.of_kind(REPLACED) if "new" in note.value)
+        pairs = ((self._stored.get(each["stored"]), self._stored.get(each["new"])) for each in noted)
+        return [(old, new) for old, new in pairs if old and new]
 
     async def passed(self, scope: Scope, label: str) -> list[StoredCall]:
         """Return the finished calls of a step that the code hasn't asked for, and that unchanged code wouldn't skip."""

@@ -286,7 +286,9 @@ class Replay:
             await self.after_error(scope).call_begins(call)
             for around in scope.chain if call.does_work else ():
                 around.failures.count_work(1)
-            may_repeat = (call.effect or call.once_per is not None) and (self.stored.by_name or self.stored.lasting)
+            may_repeat = (call.effect or call.once_per is not None) and (
+                self.is_replay or self.stored.by_name or self.stored.lasting
+            )
             if may_repeat and not (call.has_outcome or self.stored.get(call.name)):
                 await self._check_new_effect(call)
             elif call.given or self.divergence.kept:

@@ -21,6 +21,7 @@ from tallystick.runs.call import Call
 from tallystick.runs.contestants import Received, record_received, take_turn
 from tallystick.runs.identity import ASK, LIMIT, NOTE, RECEIVE, SLEEP, WAIT_FOR, call_name
 from tallystick.runs.limit_block import AROUND
+from tallystick.runs.lost_questions import Asked
 from tallystick.runs.notes import ASKED, UNSEEN, WAIT
 from tallystick.runs.questions import Question, Questions, check_answer, id_in_use
 from tallystick.runs.retry import mark_final
@@ -226,7 +227,7 @@ class Waits:
         if may_share_id := self._run.asking.has_own_ids and call.is_question and not call.has_lost:
             await self._free_id(call, question)
         async with self.cuts.asking(call, question.id, self._asked_key(question)):
-            answer = await self._answer(wait, question, timeout_s, suspends=suspends)
+            answer = await self._answer(call, wait, question, timeout_s, suspends=suspends)
         if may_share_id and await self._people.has_other_of_run(question):
             raise id_in_use(question)
         if wait.until_unix_ms and await self.is_late(wait, await self._people.answered_unix_ms(question)):
@@ -246,14 +247,18 @@ class Waits:
     def _asked_key(self, question: Question) -> str:
         return asked_key(question.id, self._stored.retries)
 
-    async def _answer(self, wait: Wait, question: Question, timeout_s: float | None, *, suspends: bool) -> JSON:
+    async def _answer(
+        self, call: Call, wait: Wait, question: Question, timeout_s: float | None, *, suspends: bool
+    ) -> JSON:
         notes, key = self._replay.notes, self._asked_key(question)
         if notes.get(ASKED, key) is None:  # Otherwise a question that is missing has been withdrawn.
             if self._run.asking.has_own_ids:
                 await self._people.withdraw_of_other_run(question)
             with suppress(TimeoutError):
                 return await self._people.ask(question, 0)
-            notes.add(ASKED, key, {})
+            outermost = next((each.inside for each in call.caller.scope.chain[1:]), call.name)
+            asked = Asked(question.id, call.name, outermost, self._stored.epoch)
+            notes.add(ASKED, key, {"question": asked._asdict()} if call.is_question else {})
         if suspends:
             self._suspension.press()
             if notes.get(ASKED, _poll_key(question.id)) is None:

@@ -261,22 +261,33 @@ async def test_the_approval_of_a_turn_does_not_cover_the_one_that_repeat_begins(
     assert sent() == []
 
 
+REPLIES = {
+    "message": lambda agent: agent.receive(),
+    "text": lambda agent: agent.ask("Any remarks?", as_type=str),
+    "no": lambda agent: agent.ask("Any objections?"),
+    "silence": lambda agent: agent.ask("Any objections?", timeout_s=100),
+}
+
+
 @tallystick.workflow(strict=True)
-async def waits_for_reply(agent, is_text):
+async def waits_for_reply(agent, reply):
     draft = await write(prompt())
-    await (agent.ask("Any remarks?", as_type=str) if is_text else agent.receive())
+    with suppress(TimeoutError):
+        await REPLIES[reply](agent)
     await agent.sleep(600)
     await send(draft)
 
 
 @pytest.mark.parametrize("changed", ["new prompt", "old and longer prompt"])
-@pytest.mark.parametrize("is_text", [True, False])
+@pytest.mark.parametrize("reply", REPLIES)
 @simulated()
-async def test_a_run_warns_if_a_message_or_a_text_may_have_approved_another_draft(cluster, client, is_text, changed):
+async def test_a_run_warns_if_another_kind_of_reply_may_have_approved_the_earlier_draft(
+    cluster, client, reply, changed
+):
     async with client.worker(waits_for_reply):
-        run = await waiting(client, waits_for_reply, is_text)
-        if is_text:
-            await answer(client, "fine")
+        run = await waiting(client, waits_for_reply, reply)
+        if reply in ("text", "no"):
+            await answer(client, reply == "text" and "fine")
             await is_past_question(run)
         happened.append(changed)
         await client.agent("a").send("fine")
@@ -432,6 +443,34 @@ async def test_a_run_that_has_paid_a_refund_is_held_before_a_voucher(cluster, cl
             happened.append("old prompt")
         await run.result(timeout_s=600)
     assert sent() == ["refund", *["voucher 1", "voucher 2"] * repeats]
+
+
+@tallystick.workflow(strict=True)
+async def compensates_later(agent):
+    choice = await write(prompt())
+    await agent.receive()
+    await (send("refund") if choice == "old" else give_voucher(1))
+    await agent.sleep(600)
+    await agent.update({"status": "closed"})
+
+
+@pytest.mark.parametrize("repeats", [True, False])
+@simulated()
+async def test_a_rollback_does_not_add_a_refund_to_the_voucher_of_the_newer_code(cluster, client, repeats):
+    async with client.worker(compensates_later):
+        run = await waiting(client, compensates_later)
+        happened.append("new prompt")
+        await client.agent("a").send("now")
+        await has_status(run, "waiting")
+        happened.append("old prompt")
+        await asyncio.sleep(600)
+        assert "a rollback" in (await is_held(run)).detail
+        if repeats:
+            await run.resolve("repeat")
+        else:
+            happened.append("new prompt")
+        await run.result(timeout_s=600)
+    assert sent() == ["voucher 1", *["refund"] * repeats]
 
 
 @simulated()

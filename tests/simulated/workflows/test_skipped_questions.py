@@ -1,0 +1,124 @@
+"""A no still counts if a deploy or a rollback makes a workflow skip its question."""
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.test_replaced_steps import (
+    answer,
+    ask_reviewer,
+    give_voucher,
+    is_past_question,
+    prompt,
+    reviews,
+    sent,
+    waiting,
+    write,
+)
+
+pytestmark = pytest.mark.slow
+
+
+@tallystick.workflow
+async def asks_about_large_refunds(agent, how):
+    is_large = (await write(prompt()) if how == "model" else prompt()[:3]) == "old"
+    is_allowed = not is_large or await (ask_reviewer() if how == "step" else agent.ask("Pay?"))
+    await agent.receive()
+    for order in (1, 2) if is_allowed else ():
+        await give_voucher(order)
+        await agent.sleep(60)
+
+
+async def answered(client, how, *, value=False, is_read=False):
+    run = await client.agent("a").start(asks_about_large_refunds, how)
+    if is_read:
+        await answer(client, value)
+        await is_past_question(run)
+    await has_status(run, "waiting")
+    happened.append("new prompt")
+    if not is_read:
+        await answer(client, value)
+    await client.agent("a").send("now")
+    return run
+
+
+@pytest.mark.parametrize("repeats", [True, False])
+@pytest.mark.parametrize(("how", "is_read"), [("model", False), ("limit", False), ("limit", True), ("step", True)])
+@simulated()
+async def test_a_strict_run_is_held_before_it_pays_what_a_person_has_declined(cluster, client, how, is_read, repeats):
+    async with client.worker(asks_about_large_refunds, strict=True):
+        run = await answered(client, how, is_read=is_read)
+        assert "has answered with no" in (await is_held(run)).detail
+        if repeats:
+            await run.resolve("repeat")
+        elif how == "model":
+            await run.resolve("keep", call="test_replaced_steps.write")
+        else:
+            happened.append("old prompt")
+        await run.result(timeout_s=600)
+    assert sent() == ["voucher 1", "voucher 2"] * repeats
+
+
+@pytest.mark.parametrize("value", [True, False])
+@simulated()
+async def test_another_run_warns_once_about_a_skipped_no(cluster, client, value):
+    async with client.worker(asks_about_large_refunds):
+        run = await answered(client, "limit", value=value)
+        await run.result(timeout_s=600)
+    assert ["has answered with no" in each for each in (await run.info()).warnings] == [True] * (not value)
+
+
+@pytest.mark.parametrize("rolls_back", [True, False])
+@simulated()
+async def test_the_newest_answer_counts(cluster, client, rolls_back):
+    async with client.worker(reviews, strict=True):
+        run = await waiting(client, reviews, "Send {}?")
+        happened.append("new prompt")
+        await answer(client, rolls_back)
+        await has_status(run, "waiting")
+        happened.extend(["old prompt"] * rolls_back)
+        await answer(client, not rolls_back)
+        await (is_held(run) if rolls_back else run.result(timeout_s=600))
+    assert sent() == ([] if rolls_back else ["new"])
+
+
+@tallystick.workflow(strict=True)
+async def asks_in_parallel(agent, skipped):
+    async def refund(order):
+        await asyncio.sleep(3 * order)  # In a replay, the first payment comes before the other questions.
+        if (order == skipped and prompt() == "new prompt") or await agent.ask(order):
+            await give_voucher(order)
+
+    await asyncio.gather(*map(refund, range(3)))
+
+
+@pytest.mark.parametrize("skipped", [1, None])
+@simulated()
+async def test_a_no_in_another_task_holds_a_run_only_if_that_task_skips_it(cluster, client, skipped):
+    async with client.worker(asks_in_parallel):
+        run = await waiting(client, asks_in_parallel, skipped)
+    happened.append("new prompt")
+    async for question in client.questions():
+        await client.answer(question, question.value != 1)
+    async with client.worker(asks_in_parallel):
+        await (is_held(run) if skipped else run.result(timeout_s=600))
+    assert sorted(sent()) == ([] if skipped else ["voucher 0", "voucher 2"])
+
+
+@tallystick.workflow
+async def asks_about_each(agent, texts):
+    return [await agent.ask(text, id="review") for text in texts]
+
+
+@pytest.mark.parametrize(("texts", "answers"), [("aa", 1), ("aba", 3)])
+@simulated()
+async def test_a_run_warns_if_an_id_lets_one_answer_count_twice(cluster, client, texts, answers):
+    async with client.worker(asks_about_each):
+        run = await client.agent("a").start(asks_about_each, texts)
+        for _ in range(answers):
+            await answer(client)
+        assert await run.result(timeout_s=60) == [True] * len(texts)
+    assert ["counted twice" in each for each in (await run.info()).warnings] == [True] * (answers == 1)
