@@ -123,7 +123,7 @@ async def check_replaced_steps(scope: Scope, name: str, *, has_key: bool) -> Non
     The run warns at its end if it never asks for one of them. A loop at the very place of a removed step is refused.
     """
     replay, steps = scope.run.replay, await unasked_steps(scope)
-    own = [each for each in steps if not each.lasting and "".join(each.origin.outer_ids[-1:]) == scope.id]
+    own = [each for each in steps if not each.lasting and each.origin.scope_id == scope.id]
     step = next((each for each in own if each.is_undefined and each.seq > replay.stored.asked_seq), None)
     if step and not (has_key or is_of_program(scope, replay.divergence.first_new)):  # A new step may replace it.
         raise Invalid(

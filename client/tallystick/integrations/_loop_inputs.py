@@ -181,7 +181,7 @@ class LoopInput:
     def _warn_of_other(self, what: str) -> None:
         self._replay.notes.warn(
             f"a replay gives a stored turn of agent {self._name!r} {what}. If they stand for another item, that item "
-            "has got the wrong turn. Give each turn a key that names its item"
+            "has got the wrong turn. A new wording is harmless. Give each turn a key that names its item"
         )
 
     def _report_replaced_turn(self, label: str, place: JSON) -> None:
@@ -364,7 +364,7 @@ class LoopInput:
 
         def is_own(stored: StoredCall) -> bool:
             origin = stored.origin
-            if not origin.has_identity(digest_of(self.id[1:])) or "".join(origin.outer_ids[-1:]) != self._scope.id:
+            if not origin.has_identity(digest_of(self.id[1:])) or origin.scope_id != self._scope.id:
                 return False
             if origin.effect:
                 return origin.effect == digest_of(self.id[0])

@@ -66,7 +66,7 @@ class PortCheck:
 
     def _is_passed(self, stored: StoredCall) -> bool:
         origin, notes = stored.origin, self._replay.notes
-        if not (stored.step and origin.effect) or "".join(origin.outer_ids[-1:]) != self._scope.id:
+        if not (stored.step and origin.effect) or origin.scope_id != self._scope.id:
             return False
         is_replaced = notes.get(DIVERGED, stored.id) or notes.get(KEPT, stored.id)
         return not (is_replaced or origin.in_handler or origin.is_skippable)

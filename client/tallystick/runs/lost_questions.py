@@ -10,7 +10,7 @@ from typing import NamedTuple
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, NotFound
-from tallystick.runs.candidates import is_of_program
+from tallystick.runs.candidates import APPROVAL, is_of_program
 from tallystick.runs.identity import ASK, ONCE, function_in
 from tallystick.runs.notes import ASKED, Note, Notes
 from tallystick.runs.scope import Action, Scope, outside_runs
@@ -39,20 +39,32 @@ class SkippedQuestions:
         self._is_declined: dict[Asked, bool] = {}
 
     async def declined(self, root: Scope) -> list[StoredCall]:
-        """Return those questions, unless a later execution has asked another one, such as a reworded one."""
-        for asked, note in list(self._left.items()):  # It only shrinks, so a long loop doesn't search again and again.
-            label = function_in(asked.outermost)
-            counts = (label == ASK or is_of_program(root, label)) and not self._notes.follows_retried_failure(note.seq)
-            if not counts or digest_of(asked.outermost) in root.asked or not await self._has_got_no(root, asked):
+        """Return those questions, unless one of a later execution has got an answer, such as a reworded one."""
+        for asked in list(self._left):  # It only shrinks, so a long loop doesn't search again and again.
+            if digest_of(asked.outermost) in root.asked or not await self._has_got_no(root, asked):
                 self._left.pop(asked, None)
-        if self._left:
-            epoch = max((each.epoch for each in self._noted() if digest_of(each.outermost) in root.asked), default=0)
-            self._left = {asked: note for asked, note in self._left.items() if asked.epoch >= epoch}
-        return [StoredCall(each.call, digest_of(each.outermost), note.step) for each, note in self._left.items()]
+        if not self._left:
+            return []
+        answered = (each for each in self._noted() if root.run.replay.has_result(each.call))
+        epoch = max((each.epoch for each in answered if digest_of(each.outermost) in root.asked), default=0)
+        self._left = {asked: note for asked, note in self._left.items() if asked.epoch >= epoch}
+
+        def counts(asked: Asked) -> bool:
+            # For a tool, the adapter notices all but a rollback, which uses the yes to an older turn.
+            if (label := function_in(asked.outermost)).startswith(APPROVAL):
+                return 0 < epoch < asked.epoch
+            return label == ASK or is_of_program(root, label)
+
+        return [
+            StoredCall(each.call, digest_of(each.outermost), note.step)
+            for each, note in self._left.items()
+            if counts(each)
+        ]
 
     @cached_property
     def _left(self) -> dict[Asked, Note]:
-        return {asked: note for asked, note in self._noted().items() if note.seq}
+        is_of_later_work = self._notes.follows_retried_failure  # A retry makes its effects in front of those questions.
+        return {asked: note for asked, note in self._noted().items() if note.seq and not is_of_later_work(note.seq)}
 
     def _noted(self) -> dict[Asked, Note]:
         return {

@@ -8,6 +8,7 @@ shows that an approval is at stake, so the run gets a warning.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -92,15 +93,12 @@ class OutdatedDecisions:
         if not self._replay.control or self._replay.before_cancel or call.is_kept:
             return
 
-        async def declined() -> list[StoredCall]:
-            return self._not_accepted(await self._skipped.declined(root))
-
         async def left_effects() -> list[StoredCall]:
             if self._replay.divergence.has_noted(call):
                 return []
             return self._not_accepted(await self._passed_effects(call, self._steps.rolled_back(root)))
 
-        if passed := await self._after_other_tasks(declined):
+        if passed := await self._after_other_tasks(partial(self.declined_questions, root)):
             problem = f"it calls {call.label} without having come to a question that a person has answered with no"
             await self._stop(call, passed[0], problem, [passed[0].id])
         elif passed := await self._after_other_tasks(left_effects):
@@ -108,6 +106,10 @@ class OutdatedDecisions:
                 f"a rollback has given a step its earlier result, and it now calls {call.label} {_passing(passed[0])}"
             )
             await self._stop(call, passed[0], problem, [each.id for each in passed])
+
+    async def declined_questions(self, root: Scope) -> list[StoredCall]:
+        """Return the questions with a no that the code hasn't come to, unless that has had its decision or warning."""
+        return self._not_accepted(await self._skipped.declined(root))
 
     def _warn(self, when: str, advice: str) -> None:
         self._notes.warn(
@@ -125,9 +127,7 @@ class OutdatedDecisions:
 
     async def _before_replies(self, root: Scope) -> list[StoredCall]:
         """Return the replaced steps that a message or another reply has followed, which may have meant yes."""
-        if any(note.value["new"] for note in self._notes.of_kind(DIVERGED)):
-            return []  # The change has had its warning or decision.
-        steps = (each for each in await self._undecided(root) if not each.is_turn)
+        steps = await self._unreported(root)
         return [each.old for each in steps if self._has_message or any(map(each.surrounds, self._asked_seqs))]
 
     async def _used_answers(self, root: Scope) -> list[StoredCall]:
@@ -158,7 +158,13 @@ class OutdatedDecisions:
         return _between(found, effects)
 
     async def _used_effects(self, root: Scope) -> list[StoredCall]:
-        return _between([each for each in await self._undecided(root) if not each.is_turn], self._effects)
+        return _between(await self._unreported(root), self._effects)
+
+    async def _unreported(self, root: Scope) -> list[Replacement]:
+        """Return the replaced steps after which no new call has had a warning or a `repeat`."""
+        noted = (note.seq or math.inf for note in self._notes.of_kind(DIVERGED) if note.value["new"])
+        noted_seq = max(noted, default=0)
+        return [each for each in await self._undecided(root) if each.seq > noted_seq and not each.is_turn]
 
     async def _stop_after_change(self, call: Call, stored: StoredCall, how: str) -> None:
         found = await self._undecided(call.caller.scope.chain[0])

@@ -244,6 +244,8 @@ class _DryExecution(Execution):
             problem = "a new call comes before a stored turn of an agent, which may get another input"
         if not (problem or repeated) and await self._replaces_step_before_question():
             problem = "a changed step comes before its question, whose answer may be about the earlier result"
+        if not (problem or repeated) and await self._skips_declined_question():
+            problem = "it makes a new effect without having come to a question that a person has answered with no"
         return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)
 
     async def _note_hold(self, call: Call, _passed: Sequence[StoredCall], problem: str) -> None:
@@ -391,6 +393,10 @@ class _DryExecution(Execution):
         passed = [each for label in {*changed} for each in await self._replay.replaced_steps.passed(self._scope, label)]
         asked_seq = max((note.seq for note in self._replay.notes.of_kind(ASKED)), default=0)
         return any(each.seq < asked_seq for each in passed)
+
+    async def _skips_declined_question(self) -> bool:
+        has_new_effect = any(map(self._replay.is_effect, self._new_calls()))
+        return has_new_effect and bool(await self._replay.outdated.declined_questions(self._scope))
 
     def _new_calls(self) -> list[Call]:
         return [each for each in self._dry.stopped if not self._replay.stored.get(each.name)]

@@ -46,6 +46,29 @@ def test_the_effect_of_a_finished_node_is_not_missed(caplog):
     assert "twice" not in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("changed", "question", "warns"),
+    [("new", "Send it?", True), ("old", "Send it?", False), ("new", "Send {}?", False)],
+)
+def test_a_run_warns_if_the_answer_to_an_interrupt_was_about_another_draft(changed, question, warns):
+    async def reviews():
+        return interrupt(question.format(await think(code.prompt)))
+
+    async def scenario(_cluster, client):
+        async with client.worker(job):
+            await has_status(run := await client.agent("ann").start(job), "waiting")
+            code.prompt = changed
+            await answer_next(client, run, answer=True)
+            if "{}" in question:
+                await answer_next(client, run, answer=True)
+            assert await run.result(timeout_s=60) == [True]
+            assert ["changed before a question" in each for each in (await run.info()).warnings] == [True] * warns
+
+    code.prompt = "old"
+    deploy(sequence(reviews))
+    simulate(scenario)
+
+
 async def test_a_blocking_effect_is_not_taken_for_a_write_outside_a_step(endpoints, namespace, caplog):
     @tallystick.workflow
     async def mailing(agent):

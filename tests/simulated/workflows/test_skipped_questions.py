@@ -1,10 +1,12 @@
 """A no still counts if a deploy or a rollback makes a workflow skip its question."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
 import tallystick
+from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
 from tests.simulated.workflows.harness import happened, has_status, simulated
 from tests.simulated.workflows.test_deploys import is_held
 from tests.simulated.workflows.test_replaced_steps import (
@@ -52,6 +54,7 @@ async def test_a_strict_run_is_held_before_it_pays_what_a_person_has_declined(cl
     async with client.worker(asks_about_large_refunds, strict=True):
         run = await answered(client, how, is_read=is_read)
         assert "has answered with no" in (await is_held(run)).detail
+        assert not (await client.check_runs(asks_about_large_refunds))[0].is_safe
         if repeats:
             await run.resolve("repeat")
         elif how == "model":
@@ -83,6 +86,45 @@ async def test_the_newest_answer_counts(cluster, client, rolls_back):
         await answer(client, not rolls_back)
         await (is_held(run) if rolls_back else run.result(timeout_s=600))
     assert sent() == ([] if rolls_back else ["new"])
+
+
+@tallystick.workflow(strict=True)
+async def pays_in_turn(agent):
+    with open_loop("bot", None, prompt=prompt(), task=asyncio.current_task()) as loop:
+        await loop.call("model/bot", 1, lambda: asyncio.sleep(0), ONE_ATTEMPT)
+        if await loop.call("approval/pay", 1, lambda: agent.ask("Pay?"), ONE_ATTEMPT, may_suspend=True, only_asks=True):
+            await loop.call("tool/pay", 1, lambda: give_voucher(1), ONE_ATTEMPT, is_tool=True)
+
+
+@simulated()
+async def test_a_rollback_does_not_use_the_yes_to_a_turn_whose_repeat_has_got_a_no(cluster, client):
+    async with client.worker(pays_in_turn):
+        run = await waiting(client, pays_in_turn)
+        happened.append("new prompt")
+        await answer(client)
+        await is_held(run)
+        await run.resolve("repeat")
+        await has_status(run, "waiting")
+        happened.append("old prompt")
+        await answer(client, value=False)
+        assert ("has answered with no" in (await is_held(run)).detail, sent()) == (True, [])
+
+
+@tallystick.workflow(strict=True)
+async def pays_unless_declined(agent):
+    with suppress(TimeoutError):
+        if not await agent.ask(prompt(), timeout_s=50):
+            return
+    await give_voucher(1)
+
+
+@simulated()
+async def test_a_no_still_counts_if_its_reworded_question_gets_no_answer(cluster, client):
+    async with client.worker(pays_unless_declined):
+        run = await waiting(client, pays_unless_declined)
+        happened.append("new prompt")
+        await answer(client, value=False)
+        assert ("has answered with no" in (await is_held(run)).detail, sent()) == (True, [])
 
 
 @tallystick.workflow(strict=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -264,6 +265,8 @@ class _Turn:
         self._checkpoints = 0
         self._thread_id = self._start = self._owner = ""
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
+        self._asked_seqs: dict[str, float] = {}
+        """By its key, where an earlier execution has stored an interrupt; infinite for one of this execution."""
         self._declined: set[str] = set()
         """The ids of the interrupts at which a person has said no, or has changed a tool call."""
         self._origins: dict[str, tuple[str, int]] = {}
@@ -328,6 +331,8 @@ class _Turn:
             self._scope.run.replay.divergence.interrupted[self._name] = [each["task"] for each in asked]
             if not asked:
                 break
+            seq = self._scope.run.replay.newest_outcomes.of_labels(self._scope, ["graph.run"]) or math.inf
+            self._asked_seqs.update((each["key"], seq) for each in asked)
             places = {each["key"].rpartition(":")[0]: each["task"] for each in asked}
             times.update(places.keys())
             if any(times[place] > _TIMES_ASKED for place in places):
@@ -504,12 +509,22 @@ class _Turn:
                     scope.run.replay.notes.add(BEGUN, digest_of(each["key"]), {})
             if not (due := [each["key"] for each in asked if each["key"] in unused]):
                 break
+            await self._check_steps_before(due, tasks)
         state = await self._state()
         self._check_own(state.metadata or {}, may_be_edited=True)
         if state.next and not asked:
             raise _breakpoint_error()
         await self._revise_text(state, given)
         return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked}
+
+    async def _check_steps_before(self, keys: list[str], tasks: GraphTasks) -> None:
+        """Warn if the steps that a task has made on its way to an answered interrupt now have other results."""
+        replay = self._scope.run.replay
+        for key in keys:
+            if (seq := self._asked_seqs[key]) < math.inf and (part := tasks.interrupted.get(key.partition(":")[0])):
+                results = replay.replaced_steps.count_results(part.scope)
+                with outside_runs():
+                    await replay.outdated.warn_of_other_steps(part.scope, results, seq)
 
     def _resume(self, asked: _Asked, answer: object) -> tuple[str, object]:
         """Return the id of an interrupt that has just been raised again, and the value with which it continues."""
