@@ -95,7 +95,7 @@ class AfterError:
 
     def is_outdated(self, call: Call) -> bool:
         """Return whether a call must pass over the stored one that has its count."""
-        if not self._outdated or (seq := self._outdated.get(id_of(call))) is None:
+        if not self._outdated or (seq := self._outdated.get(id_of(call.digest, call.count))) is None:
             return False
         # A retry that only fails in the same way again has to find the same cleanup.
         return call.caller.handling is None or seq < self._newest_result_seq
@@ -107,28 +107,29 @@ class AfterError:
     def is_of_later_work(self, name: str) -> bool:
         """Return whether the stored call with this name belongs to work that the retry has yet to reach."""
         _, digest, count = call_parts(name)
-        return self._skipped is not None and self._skipped.is_early(f"{digest}:{count}", self._newest_result_seq)
+        return self._skipped is not None and self._skipped.is_early(id_of(digest, count), self._newest_result_seq)
 
     async def call_begins(self, call: Call) -> None:
         """Record a call that has been identified, and warn if it gets an outcome that the retry has overtaken."""
         is_read, is_in_handler = call.label in READS, call.caller.handling is not None
         is_value = is_read or call.digest == _NOW_WITHOUT_KEY
+        call_id = id_of(call.digest, call.count)
         if self._failed_at and self._retries is not None:
             is_write = call.effect and not call.step
             is_cleanup = is_in_handler and is_only_counted(call) and not is_write
             may_be_repeated = is_read or (is_in_handler and call.label == SLEEP)
             is_counted = call.step is not None and call.step.step.identified_by == ()
             about = may_be_repeated, is_value or is_cleanup, is_in_handler, is_counted, call.once_given
-            self._seen.append(_Seen(next(self._clock), id_of(call), *about))
+            self._seen.append(_Seen(next(self._clock), call_id, *about))
         if self._skipped:
-            self._skipped.asked.add(id_of(call))
+            self._skipped.asked.add(call_id)
         if not call.has_outcome:
             return
         if call.once_given and self._is_skipped_for_once_per(call):
             self._notes.warn(NOT_CALLED.format(step=call.label, option="once_per"))
             await self._notes.write()
         if self._listings:  # A handler may well meet its own steps again.
-            since = self._stale.get(id_of(call), math.inf) if is_value or not is_in_handler else math.inf
+            since = self._stale.get(call_id, math.inf) if is_value or not is_in_handler else math.inf
         else:  # Older workers, plain runs and graphs note nothing.
             is_suspect = is_value or (call.count > 1 and not is_in_handler and is_only_counted(call))
             since = call.stored_seq if is_suspect else math.inf
@@ -137,7 +138,7 @@ class AfterError:
             await self._notes.write()
 
     def _is_skipped_for_once_per(self, call: Call) -> bool:
-        has_changed = self._once_given.get(id_of(call), call.once_given) != call.once_given
+        has_changed = self._once_given.get(id_of(call.digest, call.count), call.once_given) != call.once_given
         return has_changed and self._notes.follows_retried_failure(call.stored_seq)
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:

@@ -32,27 +32,32 @@ class Asked(NamedTuple):
 
 
 class SkippedQuestions:
-    """Finds the questions of a workflow's earlier executions that have got a no, and that its code hasn't come to."""
+    """Finds the declined questions of a workflow's earlier executions that its code hasn't come to.
+
+    Any answer but yes counts as declining, since a text or an object may mean no.
+    """
 
     def __init__(self, notes: Notes) -> None:
         self._notes = notes
         self._is_declined: dict[Asked, bool] = {}
 
     async def declined(self, root: Scope) -> list[StoredCall]:
-        """Return those questions, unless one of a later execution has got an answer, such as a reworded one."""
+        """Return those questions, unless the code has got such an answer to a newer one, as after a new wording."""
         for asked in list(self._left):  # It only shrinks, so a long loop doesn't search again and again.
-            if digest_of(asked.outermost) in root.asked or not await self._has_got_no(root, asked):
+            if digest_of(asked.outermost) in root.asked or not await self._was_declined(root, asked):
                 self._left.pop(asked, None)
         if not self._left:
             return []
-        answered = (each for each in self._noted() if root.run.replay.has_result(each.call))
-        epoch = max((each.epoch for each in answered if digest_of(each.outermost) in root.asked), default=0)
-        self._left = {asked: note for asked, note in self._left.items() if asked.epoch >= epoch}
+        reached = (each for each in self._noted() if digest_of(each.outermost) in root.asked)
+        answered = [each for each in reached if root.run.replay.has_result(each.call)]
+        answered_epoch = max((each.epoch for each in answered), default=0)
+        declined_epoch = max([each.epoch for each in answered if await self._was_declined(root, each)], default=0)
+        self._left = {asked: note for asked, note in self._left.items() if asked.epoch >= declined_epoch}
 
         def counts(asked: Asked) -> bool:
             # For a tool, the adapter notices all but a rollback, which uses the yes to an older turn.
             if (label := function_in(asked.outermost)).startswith(APPROVAL):
-                return 0 < epoch < asked.epoch
+                return 0 < answered_epoch < asked.epoch
             return label == ASK or is_of_program(root, label)
 
         return [
@@ -71,15 +76,14 @@ class SkippedQuestions:
             Asked(**note.value["question"]): note for note in self._notes.of_kind(ASKED) if "question" in note.value
         }
 
-    async def _has_got_no(self, root: Scope, asked: Asked) -> bool:
+    async def _was_declined(self, root: Scope, asked: Asked) -> bool:
         if asked not in self._is_declined:
-            found, people = await root.run.replay.log.find(asked.call), root.run.asking.people
-            answer = found.result if found else None
-            if people and answer is None:
+            if (found := await root.run.replay.log.find(asked.call)) and found.is_completed:
+                self._is_declined[asked] = found.result is not True
+            elif people := root.run.asking.people:
                 with suppress(TimeoutError, NotFound):
-                    answer = await people.wait(root.run.agent[1], asked.id, 0)
-            self._is_declined[asked] = answer is False
-        return self._is_declined[asked]
+                    self._is_declined[asked] = await people.wait(root.run.agent[1], asked.id, 0) is not True
+        return self._is_declined.get(asked, False)
 
 
 async def call_with_answers(step: Scope, label: str, function: Callable[[], Awaitable[JSON]]) -> JSON:

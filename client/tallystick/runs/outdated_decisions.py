@@ -12,7 +12,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.candidates import is_of_program, is_unmarked_effect
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from tallystick.runs.call import Call
     from tallystick.runs.replay import Control, Replay
 
+SKIPS_ANSWER: Final = "without having come to a question that a person has answered with something other than yes"
+
 
 class OutdatedDecisions:
     """Checks the answers and the new effects in one execution of a workflow against its replaced steps."""
@@ -41,6 +43,8 @@ class OutdatedDecisions:
         self._asked_seqs: set[int] = set()
         """Where earlier executions asked the questions that have ended without an approval."""
         self._checked: dict[str, tuple[int, ...]] = {}
+        self._skips_nothing: set[tuple[str, int]] = set()
+        """Both say in which states a kind of effect has passed a check, so a long loop doesn't repeat the search."""
 
     def call_returns(self, call: Call) -> None:
         """Record that the code gets the result of a call."""
@@ -90,7 +94,8 @@ class OutdatedDecisions:
     async def _check_skipped_work(self, call: Call) -> None:
         """Stop a new effect if the code has skipped a no, or if a rollback has left the effects of the newer code."""
         root = call.caller.scope.chain[0]
-        if not self._replay.control or self._replay.before_cancel or call.is_kept:
+        state = call.label, self._stored.asked_seq
+        if not self._replay.control or self._replay.before_cancel or call.is_kept or state in self._skips_nothing:
             return
 
         async def left_effects() -> list[StoredCall]:
@@ -99,17 +104,23 @@ class OutdatedDecisions:
             return self._not_accepted(await self._passed_effects(call, self._steps.rolled_back(root)))
 
         if passed := await self._after_other_tasks(partial(self.declined_questions, root)):
-            problem = f"it calls {call.label} without having come to a question that a person has answered with no"
-            await self._stop(call, passed[0], problem, [passed[0].id])
+            await self._stop(call, passed[0], f"it calls {call.label} {SKIPS_ANSWER}", [each.id for each in passed])
         elif passed := await self._after_other_tasks(left_effects):
             problem = (
                 f"a rollback has given a step its earlier result, and it now calls {call.label} {_passing(passed[0])}"
             )
             await self._stop(call, passed[0], problem, [each.id for each in passed])
+        else:
+            self._skips_nothing.add(state)
 
     async def declined_questions(self, root: Scope) -> list[StoredCall]:
-        """Return the questions with a no that the code hasn't come to, unless that has had its decision or warning."""
+        """Return the declined questions that the code hasn't come to, unless that has had its decision or warning."""
         return self._not_accepted(await self._skipped.declined(root))
+
+    async def check_end(self, root: Scope) -> None:
+        """Warn if the run's function has returned without one of those questions."""
+        if await self.declined_questions(root):
+            self._notes.warn(f"a replay has ended {SKIPS_ANSWER}. Check whether the run has ignored a no")
 
     def _warn(self, when: str, advice: str) -> None:
         self._notes.warn(
@@ -122,7 +133,6 @@ class OutdatedDecisions:
         return self._steps.count_suspects(scope) > 0 and not self._replay.before_cancel
 
     def _state(self, root: Scope) -> tuple[int, ...]:
-        """While this stays the same, further effects need no check, so a long loop doesn't search again and again."""
         return self._stored.asked_seq, self._steps.count_suspects(root), self._has_message, len(self._asked_seqs)
 
     async def _before_replies(self, root: Scope) -> list[StoredCall]:

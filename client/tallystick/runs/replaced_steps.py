@@ -195,6 +195,8 @@ class ReplacedSteps:
         """
         results = [each for each in self._results(root).every if each.seq > held_seq]
         counts, earlier = Counter(each.label for each in results), dict[str, deque[StoredCall]]()
+        # A call has got such a name when an earlier `keep` turned out to be wrong.
+        renamed = {note.value.get("stored") for note in self._notes.of_kind(KEPT)}
         for at, new in enumerate(results):
             if new.label not in earlier:
                 earlier[new.label] = deque(each for each in await self.passed(root, new.label) if each.seq < held_seq)
@@ -202,7 +204,7 @@ class ReplacedSteps:
                     return None
             if not earlier[new.label]:
                 continue
-            if new.is_parallel or digest_of(new.name) in accepted:
+            if new.is_parallel or new.name in renamed or digest_of(new.name) in accepted:
                 return None
             if await self._differ(old := earlier[new.label].popleft(), new):
                 return ChangedStep(new.label, old.name, new.name, [digest_of(each.name) for each in results[at:]])

@@ -104,15 +104,16 @@ class SkippedWork:
 
     async def _is_own(self, call: Call, gap: _Gap) -> bool:
         scope, decided = call.caller.scope, self._notes.get(AFTER_ERROR, gap.decision_key)
-        if decided and not decided.value["repeats"] and not self._notes.get(AFTER_ERROR, gap.key):
+        is_kept = decided is not None and not decided.value["repeats"]
+        if is_kept and not self._notes.get(AFTER_ERROR, gap.key):
             return False
         count = scope.counts.lowest_free(call.digest)
-        place = gap.places.get(f"{call.digest}:{count}", -1)
+        place = gap.places.get(id_of(call.digest, count), -1)
         name = call_name(scope.run.name, call.label, call.digest, count)
         stored = scope.run.replay.stored.get(name) if is_only_counted(call) else None
         if gap.start <= place < gap.end:
             return bool(stored and call.label not in _NOT_OF_ITEMS and await self._is_own_in_gap(call, stored, gap))
-        if decided and not decided.value["repeats"]:
+        if is_kept:
             return False
         if gap.taken and place != gap.end and call.caller.handling is None and call.label not in _NOT_OF_ITEMS:
             await self._doubt_taken(call, gap)
@@ -177,9 +178,9 @@ class SkippedWork:
         return None
 
 
-def id_of(call: Call) -> str:
+def id_of(digest: str, count: int) -> str:
     """Return what stands for a call in the notes of its scope."""
-    return f"{call.digest}:{call.count}"
+    return f"{digest}:{count}"
 
 
 def is_only_counted(call: Call) -> bool:

@@ -28,6 +28,7 @@ from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP
 from tallystick.runs.limit_block import AROUND, entry_digest
 from tallystick.runs.log import AgentLog, StoredStep
 from tallystick.runs.notes import ASKED, BEGUN
+from tallystick.runs.outdated_decisions import SKIPS_ANSWER
 from tallystick.runs.permits import Permit
 from tallystick.runs.scope import outside_runs
 from tallystick.runs.step_function import EFFECTS
@@ -245,7 +246,7 @@ class _DryExecution(Execution):
         if not (problem or repeated) and await self._replaces_step_before_question():
             problem = "a changed step comes before its question, whose answer may be about the earlier result"
         if not (problem or repeated) and await self._skips_declined_question():
-            problem = "it makes a new effect without having come to a question that a person has answered with no"
+            problem = f"it makes a new effect {SKIPS_ANSWER}"
         return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)
 
     async def _note_hold(self, call: Call, _passed: Sequence[StoredCall], problem: str) -> None:

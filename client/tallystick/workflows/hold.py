@@ -170,7 +170,8 @@ class Hold:
                 await self._waits.cuts.withdraw_before_cancel()
             divergence, now_unix_ms = self._run.replay.divergence, await self._waits.now_unix_ms()
             # A decision about a parallel call may have taken one of the stored ones.
-            passed = await divergence.candidates.of(call) or passed
+            if all(each.can_be_kept for each in passed):
+                passed = await divergence.candidates.of(call) or passed
             names = [each.short_name for each in passed]
             note = self._earlier
             can_keep = [await self._can_keep(call, each) for each in passed]
@@ -207,9 +208,9 @@ class Hold:
         text = f"it is held, because {self._explained(call, passed, problem, keepable, command)}"
         if step:
             text += (
-                f". If you have only changed an argument of {step.label}, such as its prompt, the best choice is "
+                f". If {step.label} is called for the same item as before, say with a new prompt, the best choice is "
                 f"`{command} {shlex.join(['keep', '--call', step.label])}`. That step then gets its earlier result "
-                "back, and the run continues as it had begun"
+                "back. In a loop, each stored item needs this decision"
             )
         if self._stored.outputs and not self._cancellation.is_wanted:
             text += ". If a replaced step has emitted text, the run's output keeps both that and the new text"
@@ -253,7 +254,7 @@ class Hold:
                 f"`{command} repeat`. With `{keep}` in place of `repeat`, the answer counts for the new result too"
             )
         if not any(each.can_be_kept for each in passed):
-            return f"in its replay {problem}. Deploy the earlier code again, or make the call with `{command} repeat`"
+            return f"in its replay {problem}. Undo the last deploy, or make the call with `{command} repeat`"
         if not can_keep and not call.label.startswith(CHILD):
             return (
                 f"in its replay {problem}. The stored call can't be kept, since its turn had another key and another "

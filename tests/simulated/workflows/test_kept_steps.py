@@ -156,3 +156,25 @@ async def test_each_item_of_a_loop_keeps_its_own_result(cluster, client):
             await run.resolve("keep", call="model", hold=(await is_held(run)).hold)
         await run.result(timeout_s=60)
     assert (sent(), (await run.info()).warnings) == (["a old", "b old", "c new"], ())
+
+
+@tallystick.workflow(strict=True)
+async def gains_item(agent):
+    for name in "b" if prompt() == "old prompt" else "ab":
+        await post(await model(name))
+    await agent.receive()
+
+
+@simulated()
+async def test_keeping_the_step_of_an_inserted_item_is_withdrawn_and_not_offered_again(cluster, client):
+    async with client.worker(gains_item):
+        run = await waiting(client, gains_item)
+        happened.append("new prompt")
+        await client.agent("a").send("continue")
+        await run.resolve("keep", call="model", hold=(await is_held(run)).hold)
+        for reason in ("The decision is withdrawn", "may happen twice"):
+            info = await is_held(run)
+            assert (reason in info.detail, "--call model" in info.detail) == (True, False)
+            await run.resolve("repeat", hold=info.hold)
+        await run.result(timeout_s=60)
+    assert sent() == ["b", "a"]

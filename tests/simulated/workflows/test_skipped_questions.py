@@ -9,6 +9,7 @@ import tallystick
 from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
 from tests.simulated.workflows.harness import happened, has_status, simulated
 from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.test_kept_steps import post
 from tests.simulated.workflows.test_replaced_steps import (
     answer,
     ask_reviewer,
@@ -53,7 +54,7 @@ async def answered(client, how, *, value=False, is_read=False):
 async def test_a_strict_run_is_held_before_it_pays_what_a_person_has_declined(cluster, client, how, is_read, repeats):
     async with client.worker(asks_about_large_refunds, strict=True):
         run = await answered(client, how, is_read=is_read)
-        assert "has answered with no" in (await is_held(run)).detail
+        assert "other than yes" in (await is_held(run)).detail
         assert not (await client.check_runs(asks_about_large_refunds))[0].is_safe
         if repeats:
             await run.resolve("repeat")
@@ -71,21 +72,71 @@ async def test_another_run_warns_once_about_a_skipped_no(cluster, client, value)
     async with client.worker(asks_about_large_refunds):
         run = await answered(client, "limit", value=value)
         await run.result(timeout_s=600)
-    assert ["has answered with no" in each for each in (await run.info()).warnings] == [True] * (not value)
+    assert ["other than yes" in each for each in (await run.info()).warnings] == [True] * (not value)
 
 
-@pytest.mark.parametrize("rolls_back", [True, False])
+@pytest.mark.parametrize(("first", "second", "rolls_back"), [(True, False, True), (False, True, False)])
 @simulated()
-async def test_the_newest_answer_counts(cluster, client, rolls_back):
+async def test_a_yes_to_another_question_does_not_undo_a_no(cluster, client, first, second, rolls_back):
     async with client.worker(reviews, strict=True):
         run = await waiting(client, reviews, "Send {}?")
         happened.append("new prompt")
-        await answer(client, rolls_back)
+        await answer(client, first)
         await has_status(run, "waiting")
         happened.extend(["old prompt"] * rolls_back)
-        await answer(client, not rolls_back)
-        await (is_held(run) if rolls_back else run.result(timeout_s=600))
-    assert sent() == ([] if rolls_back else ["new"])
+        await answer(client, second)
+        assert ("other than yes" in (await is_held(run)).detail, sent()) == (True, [])
+
+
+@tallystick.workflow(strict=True)
+async def asks_for_amount(agent, pays):
+    amount = 400 if prompt() == "skipping prompt" else await agent.ask(prompt(), as_type=int)
+    if pays:
+        await give_voucher(amount)
+
+
+@pytest.mark.parametrize("pays", [True, False])
+@simulated()
+async def test_a_skipped_amount_holds_an_effect_and_otherwise_leaves_a_warning(cluster, client, pays):
+    async with client.worker(asks_for_amount):
+        run = await waiting(client, asks_for_amount, pays)
+        happened.append("skipping prompt")
+        await answer(client, 1)
+        await (is_held(run) if pays else run.result(timeout_s=60))
+    assert (sent(), ["ignored a no" in each for each in (await run.info()).warnings]) == ([], [True] * (not pays))
+
+
+@simulated()
+async def test_the_amount_for_a_reworded_question_replaces_the_earlier_one(cluster, client):
+    async with client.worker(asks_for_amount):
+        run = await waiting(client, asks_for_amount, pays=True)
+        happened.append("new prompt")
+        await answer(client, 1)
+        await answer(client, 2)
+        await run.result(timeout_s=60)
+    assert (sent(), (await run.info()).warnings) == (["voucher 2"], ())
+
+
+@tallystick.workflow(strict=True)
+async def posts_verdict(agent):
+    await post("declined" if prompt() == "old prompt" and not await agent.ask("Pay?") else "granted")
+    await agent.receive()
+
+
+@simulated()
+async def test_a_call_that_is_held_for_two_reasons_is_made_after_two_decisions(cluster, client):
+    async with client.worker(posts_verdict):
+        run = await waiting(client, posts_verdict)
+        await answer(client, value=False)
+        await is_past_question(run)
+        happened.append("new prompt")
+        await client.agent("a").send("now")
+        for reason in ("may happen twice", "other than yes"):
+            held = await is_held(run)
+            assert reason in held.detail
+            await run.resolve("repeat", hold=held.hold)
+        await run.result(timeout_s=60)
+    assert sent() == ["declined", "granted"]
 
 
 @tallystick.workflow(strict=True)
@@ -107,7 +158,7 @@ async def test_a_rollback_does_not_use_the_yes_to_a_turn_whose_repeat_has_got_a_
         await has_status(run, "waiting")
         happened.append("old prompt")
         await answer(client, value=False)
-        assert ("has answered with no" in (await is_held(run)).detail, sent()) == (True, [])
+        assert ("other than yes" in (await is_held(run)).detail, sent()) == (True, [])
 
 
 @tallystick.workflow(strict=True)
@@ -124,7 +175,7 @@ async def test_a_no_still_counts_if_its_reworded_question_gets_no_answer(cluster
         run = await waiting(client, pays_unless_declined)
         happened.append("new prompt")
         await answer(client, value=False)
-        assert ("has answered with no" in (await is_held(run)).detail, sent()) == (True, [])
+        assert ("other than yes" in (await is_held(run)).detail, sent()) == (True, [])
 
 
 @tallystick.workflow(strict=True)
