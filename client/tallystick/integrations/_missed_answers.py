@@ -9,8 +9,9 @@ from typing import TypeAlias, cast
 from tallystick._model.digests import digest_of
 from tallystick._model.question_names import id_in_workflow
 from tallystick.errors import Invalid, NotFound
+from tallystick.runs.contestants import contestants_around
 from tallystick.runs.identity import ASK, ONCE
-from tallystick.runs.notes import BEGUN
+from tallystick.runs.notes import BEGUN, WINNER
 from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.workflows.execution import Execution
 
@@ -39,6 +40,8 @@ class MissedAnswers:
         for note in self._notes.of_kind(BEGUN) if stored and stored.step else ():
             if (asked := note.value).get("asked_in") != self._step.id or not note.seq:
                 continue
+            if any(self._notes.get(WINNER, each) for each in asked.get("races", ())):
+                continue  # A replay needn't reach the question of a loser.
             is_missed = self._notes.get(BEGUN, key := digest_of(["missed", asked["call"]]))
             steps = map(run.replay.stored.get, asked["steps"])
             if not is_missed and any(each and each.step and each.step.ended_seq for each in steps):
@@ -106,6 +109,7 @@ class MissedAnswers:
                 "asked_in": self._step.id,
                 "owner": owner.id,
                 "steps": [each.inside for each in steps],
+                "races": [each.race for each in contestants_around(action.scope) if not each.has_lost],
                 "call": action.name,
                 "id": action.own_id or id_in_workflow(self._run.effect_seed, action.name),
                 "before": {each.id: self.counts(each.id) for each in (owner, *steps)},

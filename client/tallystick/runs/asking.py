@@ -18,7 +18,7 @@ from tallystick.runs.notes import ASKED, WAIT
 from tallystick.runs.questions import Question, Questions
 from tallystick.runs.replay import Replay
 from tallystick.runs.scope import Caller
-from tallystick.runs.tool_questions import unshared_id
+from tallystick.runs.tool_questions import unshared_id, with_suffix
 
 WaitForAnswer: TypeAlias = Callable[[Call, Question, float | None], Awaitable[JSON]]
 """Returns the answer to the question of a call, or raises `TimeoutError` after the given seconds."""
@@ -103,7 +103,8 @@ class Asking:
             answer, is_outdated = await self._checked_answer(call, make)
             if not is_outdated:
                 return answer
-            digest, own_id = digest_of(["again", call.name]), None
+            digest = digest_of(["again", call.name])
+            own_id = own_id and with_suffix(own_id, digest)
 
     async def _checked_answer(self, call: Call, make: Callable[[Call], Awaitable[JSON]]) -> tuple[JSON, bool]:
         """Return the answer to a workflow's question, and whether a person has decided that it must be asked again."""

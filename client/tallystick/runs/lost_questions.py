@@ -41,8 +41,11 @@ class SkippedQuestions:
         self._notes = notes
         self._is_declined: dict[Asked, bool] = {}
 
-    async def declined(self, root: Scope) -> list[StoredCall]:
-        """Return those questions, unless the code has got such an answer to a newer one, as after a new wording."""
+    async def declined(self, root: Scope, *, with_tools: bool) -> list[StoredCall]:
+        """Return those questions, unless the code has got such an answer to a newer one, as after a new wording.
+
+        Without `with_tools`, the approval of a tool counts only after a rollback, which uses the yes to an older turn.
+        """
         for asked in list(self._left):  # It only shrinks, so a long loop doesn't search again and again.
             if digest_of(asked.outermost) in root.asked or not await self._was_declined(root, asked):
                 self._left.pop(asked, None)
@@ -55,9 +58,8 @@ class SkippedQuestions:
         self._left = {asked: note for asked, note in self._left.items() if asked.epoch >= declined_epoch}
 
         def counts(asked: Asked) -> bool:
-            # For a tool, the adapter notices all but a rollback, which uses the yes to an older turn.
             if (label := function_in(asked.outermost)).startswith(APPROVAL):
-                return 0 < answered_epoch < asked.epoch
+                return with_tools or 0 < answered_epoch < asked.epoch
             return label == ASK or is_of_program(root, label)
 
         return [

@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.candidates import is_of_program, is_unmarked_effect
+from tallystick.runs.candidates import OF_ADAPTERS, is_of_program, is_unmarked_effect
 from tallystick.runs.divergence import Decision
 from tallystick.runs.identity import ASK, RECEIVE, WAIT_FOR, function_in, stored_label
 from tallystick.runs.lost_questions import SkippedQuestions
@@ -103,8 +103,9 @@ class OutdatedDecisions:
                 return []
             return self._not_accepted(await self._passed_effects(call, self._steps.rolled_back(root)))
 
-        if passed := await self._after_other_tasks(partial(self.declined_questions, root)):
-            await self._stop(call, passed[0], f"it calls {call.label} {SKIPS_ANSWER}", [each.id for each in passed])
+        if passed := await self._after_other_tasks(partial(self.declined_before, call)):
+            ids = [name for each in passed for name in (each.id, f"{each.id}/{call.label}")]
+            await self._stop(call, passed[0], f"it calls {call.label} {SKIPS_ANSWER}", ids)
         elif passed := await self._after_other_tasks(left_effects):
             problem = (
                 f"a rollback has given a step its earlier result, and it now calls {call.label} {_passing(passed[0])}"
@@ -113,13 +114,19 @@ class OutdatedDecisions:
         else:
             self._skips_nothing.add(state)
 
-    async def declined_questions(self, root: Scope) -> list[StoredCall]:
-        """Return the declined questions that the code hasn't come to, unless that has had its decision or warning."""
-        return self._not_accepted(await self._skipped.declined(root))
+    async def declined_before(self, effect: Call) -> list[StoredCall]:
+        """Return the declined questions that the code hasn't come to. A decision covers one kind of effect."""
+        scope = effect.caller.scope
+        if self._replay.divergence.lost_tasks:  # Its questions were about a task that is now someone else's.
+            return []
+        is_of_adapter = effect.label.startswith(OF_ADAPTERS) or _is_in_turn(scope)
+        declined = await self._skipped.declined(scope.chain[0], with_tools=not is_of_adapter)
+        accepted = self._accepted() if declined else ()
+        return [each for each in declined if f"{each.id}/{effect.label}" not in accepted]
 
     async def check_end(self, root: Scope) -> None:
         """Warn if the run's function has returned without one of those questions."""
-        if await self.declined_questions(root):
+        if self._not_accepted(await self._skipped.declined(root, with_tools=False)):
             self._notes.warn(f"a replay has ended {SKIPS_ANSWER}. Check whether the run has ignored a no")
 
     def _warn(self, when: str, advice: str) -> None:
@@ -224,8 +231,7 @@ class OutdatedDecisions:
         if not asked_seq or self._replay.before_cancel:
             return False
         # A framework's turn has its own check of what the code around it has given it.
-        in_turn = any(not is_of_program(scope, function_in(each.inside)) for each in scope.chain[1:])
-        scopes = list(filter(self._has_changes, scope.chain[1:] if in_turn else scope.chain))
+        scopes = list(filter(self._has_changes, scope.chain[1:] if _is_in_turn(scope) else scope.chain))
         is_newest = not call.outcome_seq or call.name == self._stored.with_label(ASK)[-1].name
         if not (scopes or is_newest):
             return False
@@ -292,6 +298,10 @@ class OutdatedDecisions:
                 "With identified_by, a step keeps its result when its other arguments change"
             )
         return decision
+
+
+def _is_in_turn(scope: Scope) -> bool:
+    return any(not is_of_program(scope, function_in(each.inside)) for each in scope.chain[1:])
 
 
 def _passing(effect: StoredCall) -> str:

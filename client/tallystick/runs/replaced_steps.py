@@ -3,7 +3,7 @@
 A stored step is replaced if the code passes over it, and gets another result from a later call of the same function, as
 after a deploy has changed a prompt. `outdated_decisions.py` checks what has followed the earlier result.
 
-A person can let the changed step of a held run keep its stored result. The run then continues as it had begun.
+A person can let the changed step of a held run keep its stored result, which its later calls then get again.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.candidates import is_of_program
-from tallystick.runs.identity import stored_label
-from tallystick.runs.notes import KEPT, REPLACED
+from tallystick.runs.identity import ASK, stored_label
+from tallystick.runs.notes import FAILURE, KEPT, REPLACED
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 
@@ -192,7 +192,10 @@ class ReplacedSteps:
         """Return the first step before a seq that has another result now, unless the id of a new call is `accepted`.
 
         Only their order pairs new calls with stored ones. So there must be equally many, and none in parallel code.
+        No call may have failed either, since a loop that skips a failed item gives its place to the next one.
         """
+        if any(note.value.get("step") != ASK for note in self._notes.of_kind(FAILURE)):
+            return None
         results = [each for each in self._results(root).every if each.seq > held_seq]
         counts, earlier = Counter(each.label for each in results), dict[str, deque[StoredCall]]()
         # A call has got such a name when an earlier `keep` turned out to be wrong.
@@ -200,10 +203,8 @@ class ReplacedSteps:
         for at, new in enumerate(results):
             if new.label not in earlier:
                 earlier[new.label] = deque(each for each in await self.passed(root, new.label) if each.seq < held_seq)
-                if len(earlier[new.label]) not in (0, counts[new.label]):
+                if len(earlier[new.label]) != counts[new.label]:
                     return None
-            if not earlier[new.label]:
-                continue
             if new.is_parallel or new.name in renamed or digest_of(new.name) in accepted:
                 return None
             if await self._differ(old := earlier[new.label].popleft(), new):

@@ -23,4 +23,9 @@ def unshared_id(scope: Scope, own_id: str) -> str:
     if first.value["first_owner"] == owner.id:
         return own_id
     warn_once("several tool calls ask with one id, so the later ids get a suffix. Find them with client.questions()")
-    return f"{own_id[: ID_CHARS - _SUFFIX_CHARS - 1]}-{digest_of([owner.id, own_id])[:_SUFFIX_CHARS]}"
+    return with_suffix(own_id, digest_of([owner.id, own_id]))
+
+
+def with_suffix(own_id: str, digest: str) -> str:
+    """Return another id that begins as this one does, since applications select questions by their prefixes."""
+    return f"{own_id[: ID_CHARS - _SUFFIX_CHARS - 1]}-{digest[:_SUFFIX_CHARS]}"

@@ -396,8 +396,8 @@ class _DryExecution(Execution):
         return any(each.seq < asked_seq for each in passed)
 
     async def _skips_declined_question(self) -> bool:
-        has_new_effect = any(map(self._replay.is_effect, self._new_calls()))
-        return has_new_effect and bool(await self._replay.outdated.declined_questions(self._scope))
+        effect = next(filter(self._replay.is_effect, self._new_calls()), None)
+        return effect is not None and bool(await self._replay.outdated.declined_before(effect))
 
     def _new_calls(self) -> list[Call]:
         return [each for each in self._dry.stopped if not self._replay.stored.get(each.name)]

@@ -1,6 +1,7 @@
 """With `keep --call STEP`, a held run continues with the result that its changed step had before a deploy."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -178,3 +179,28 @@ async def test_keeping_the_step_of_an_inserted_item_is_withdrawn_and_not_offered
             await run.resolve("repeat", hold=info.hold)
         await run.result(timeout_s=60)
     assert sent() == ["b", "a"]
+
+
+@tallystick.step(name="draft", attempts=1)
+async def draft_for(name, text, fails):
+    if fails:
+        raise ValueError
+    return f"{name} {text}"
+
+
+@tallystick.workflow(strict=True)
+async def skips_failed_item(agent, fails_with):
+    for name in "ab":
+        with suppress(ValueError):
+            await post(await draft_for(name, prompt(), (name, prompt()) == ("a", fails_with)))
+    await agent.receive()
+
+
+@pytest.mark.parametrize("fails_with", ["old prompt", "new prompt"])
+@simulated()
+async def test_a_step_cannot_be_kept_if_a_failure_has_shifted_its_items(cluster, client, fails_with):
+    async with client.worker(skips_failed_item):
+        run = await waiting(client, skips_failed_item, fails_with)
+        happened.append("new prompt")
+        await client.agent("a").send("continue")
+        assert "--call draft" not in (await is_held(run)).detail

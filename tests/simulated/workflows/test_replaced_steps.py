@@ -57,7 +57,8 @@ async def is_past_question(run):
 async def answer(client, value=True):
     async for question in client.questions(follow=True):
         await client.answer(question, value)
-        break
+        return question
+    return None
 
 
 @pytest.mark.parametrize("own_id", [None, "review"])
@@ -78,7 +79,7 @@ async def test_the_approval_of_one_draft_does_not_send_another(cluster, client, 
         else:
             await run.resolve("keep" if decision == "keep" else "repeat")
         if decision in ("yes", "no"):
-            await answer(client, decision == "yes")
+            assert (await answer(client, decision == "yes")).id.startswith(f"{own_id}-" if own_id else "")
         await run.result(timeout_s=600)
     assert (sent(), (await run.info()).warnings) == ({"no": [], "rollback": ["old"]}.get(decision, ["new"]), ())
 

@@ -141,6 +141,10 @@ async def test_a_call_that_is_held_for_two_reasons_is_made_after_two_decisions(c
 
 @tallystick.workflow(strict=True)
 async def pays_in_turn(agent):
+    if prompt() == "skipping prompt":
+        await post("audit")
+        await give_voucher(1)
+        return
     with open_loop("bot", None, prompt=prompt(), task=asyncio.current_task()) as loop:
         await loop.call("model/bot", 1, lambda: asyncio.sleep(0), ONE_ATTEMPT)
         if await loop.call("approval/pay", 1, lambda: agent.ask("Pay?"), ONE_ATTEMPT, may_suspend=True, only_asks=True):
@@ -159,6 +163,40 @@ async def test_a_rollback_does_not_use_the_yes_to_a_turn_whose_repeat_has_got_a_
         happened.append("old prompt")
         await answer(client, value=False)
         assert ("other than yes" in (await is_held(run)).detail, sent()) == (True, [])
+
+
+@simulated()
+async def test_each_kind_of_effect_is_held_if_the_code_skips_a_turn_with_a_no(cluster, client):
+    async with client.worker(pays_in_turn):
+        run = await waiting(client, pays_in_turn)
+        happened.append("skipping prompt")
+        await answer(client, value=False)
+        await run.resolve("repeat", hold=(await is_held(run)).hold)
+        assert ("calls give-voucher without" in (await is_held(run)).detail, sent()) == (True, ["audit"])
+
+
+@tallystick.workflow(strict=True)
+async def races_approvers(agent):
+    async def tool():
+        await agent.first(a=agent.ask("A?"), b=agent.ask("B?"))
+        await agent.ask("Pay anyway?")
+        await give_voucher(1)
+
+    with open_loop("bot", None, prompt="", task=asyncio.current_task()) as loop:
+        await loop.call("tool/pay", 1, tool, ONE_ATTEMPT, may_suspend=True, is_tool=True)
+
+
+@simulated()
+async def test_a_tool_does_not_need_the_no_that_has_lost_a_race(cluster, client):
+    async with client.worker(races_approvers):
+        run = await waiting(client, races_approvers)
+    for _ in "ab":
+        await answer(client, value=False)
+    async with client.worker(races_approvers):
+        await has_status(run, "waiting")
+        await answer(client)
+        await run.result(timeout_s=60)
+    assert sent() == ["voucher 1"]
 
 
 @tallystick.workflow(strict=True)

@@ -264,8 +264,8 @@ def resolve(
 
     A strict run is held if its replay would repeat an effect with other arguments. With `keep`, the new call gets the
     result of the stored one. With `repeat`, the call is made with a new effect key, so the effect happens again.
-    If a changed prompt has caused the hold, `keep --call STEP` gives that step its earlier result, so the run continues
-    as it had begun. `tallystick run list --status held` shows the held runs.
+    If a changed prompt has caused the hold, `keep --call STEP` gives that step its earlier result back.
+    `tallystick run list --status held` shows the held runs.
 
     \b
     Examples:
