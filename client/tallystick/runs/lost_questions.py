@@ -35,9 +35,13 @@ class SkippedQuestions:
     """Finds the declined questions of a workflow's earlier executions that its code hasn't come to.
 
     Any answer but yes counts as declining, since a text or an object may mean no.
+
+    Attributes:
+        has_replaced: such an answer to a newer question has been taken to replace that of a skipped one.
     """
 
     def __init__(self, notes: Notes) -> None:
+        self.has_replaced = False
         self._notes = notes
         self._is_declined: dict[Asked, bool] = {}
 
@@ -55,13 +59,14 @@ class SkippedQuestions:
         answered = [each for each in reached if root.run.replay.has_result(each.call)]
         answered_epoch = max((each.epoch for each in answered), default=0)
         declined_epoch = max([each.epoch for each in answered if await self._was_declined(root, each)], default=0)
-        self._left = {asked: note for asked, note in self._left.items() if asked.epoch >= declined_epoch}
 
         def counts(asked: Asked) -> bool:
             if (label := function_in(asked.outermost)).startswith(APPROVAL):
                 return with_tools or 0 < answered_epoch < asked.epoch
             return label == ASK or is_of_program(root, label)
 
+        self.has_replaced |= any(counts(each) for each in self._left if each.epoch < declined_epoch)
+        self._left = {asked: note for asked, note in self._left.items() if asked.epoch >= declined_epoch}
         return [
             StoredCall(each.call, digest_of(each.outermost), note.step)
             for each, note in self._left.items()

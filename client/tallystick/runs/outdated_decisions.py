@@ -113,6 +113,11 @@ class OutdatedDecisions:
             await self._stop(call, passed[0], problem, [each.id for each in passed])
         else:
             self._skips_nothing.add(state)
+        if self._skipped.has_replaced:
+            self._notes.warn(
+                f"a replay has made an effect {SKIPS_ANSWER}. Unless its newer question replaces that one, check "
+                "whether the run has ignored a no"
+            )
 
     async def declined_before(self, effect: Call) -> list[StoredCall]:
         """Return the declined questions that the code hasn't come to. A decision covers one kind of effect."""

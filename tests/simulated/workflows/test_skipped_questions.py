@@ -114,7 +114,7 @@ async def test_the_amount_for_a_reworded_question_replaces_the_earlier_one(clust
         await answer(client, 1)
         await answer(client, 2)
         await run.result(timeout_s=60)
-    assert (sent(), (await run.info()).warnings) == (["voucher 2"], ())
+    assert (sent(), ["newer question" in each for each in (await run.info()).warnings]) == (["voucher 2"], [True])
 
 
 @tallystick.workflow(strict=True)
