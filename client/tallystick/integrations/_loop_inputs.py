@@ -1,7 +1,7 @@
 """Notice that a stored turn of a framework's agent has got an input that may mean something else.
 
 A turn without a key is found by its count, so another prompt may be that of another item. A strict run is held for it.
-Other instructions or another history only give it a warning, since nothing tells another item from another wording.
+Other instructions or another history only give it a warning, since they may be just another wording.
 
 A turn with a key may get any input, and every turn may get other instructions. But if these change after a new or
 changed call, that call may have chosen another order or customer, so the run is held too. A call in a child task or a

@@ -107,7 +107,7 @@ class Asking:
             own_id = own_id and with_suffix(own_id, digest)
 
     async def _checked_answer(self, call: Call, make: Callable[[Call], Awaitable[JSON]]) -> tuple[JSON, bool]:
-        """Return the answer to a workflow's question, and whether a person has decided that it must be asked again."""
+        """Return the answer to a workflow's question, and whether a person wants it to be asked again."""
         replay = self._replay
         results_before = replay.replaced_steps.count_results(call.caller.scope)
         try:
