@@ -17,7 +17,7 @@ from tests.bench.timing import Operation, latencies_ms, percentile
 
 _FIRST_APPEND: Final = """
 import sys, time
-from tallystick.sync import Client, connect  # Without Client, connect would do the imports.
+from tallystick.sync import SyncClient, connect  # Without SyncClient, connect would do the imports.
 
 began_s = time.perf_counter()
 with connect(sys.argv[1], timeout_s=60) as client:
