@@ -35,6 +35,19 @@ def id_in_workflow(token: str, call: str) -> str:
     return id_prefix(token) + digest_of(call)[:_PART_CHARS]
 
 
+def is_id_of_call(question_id: str, call_digest: str) -> bool:
+    """Return whether a question has that id for the call whose name has this digest."""
+    return question_id[_PART_CHARS:] == call_digest[:_PART_CHARS]
+
+
+def asked_key(question_id: str, retries: int, call_key: str = "") -> str:
+    """Return the key of the note which says that a workflow has stored a question since its last retry.
+
+    With the key of a call, it is the note that this call has taken an id which other questions may have had.
+    """
+    return digest_of([question_id, retries, *([call_key] if call_key else [])])
+
+
 def id_of_hold(token: str, note: str) -> str:
     """Return the id of the question by which a person decides about a held run."""
     return f"{id_prefix(token)}.held.{digest_of(note)[:_PART_CHARS]}"

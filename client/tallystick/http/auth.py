@@ -21,8 +21,7 @@ from tallystick.errors import Refused
 from tallystick.http import limits
 from tallystick.http.need import Allow, Need, Reads
 from tallystick.http.store import Store
-from tallystick.runs.asking import is_asked_by_tallystick
-from tallystick.runs.questions import Question
+from tallystick.runs.questions import Question, is_asked_by_tallystick
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import IfBusy
 

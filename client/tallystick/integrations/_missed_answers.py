@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import suppress
-from typing import TypeAlias, cast
+from typing import TypeAlias
 
 from tallystick._model.digests import digest_of
 from tallystick._model.question_names import id_in_workflow
 from tallystick.errors import Invalid, NotFound
 from tallystick.runs.contestants import contestants_around
 from tallystick.runs.identity import ASK, ONCE
+from tallystick.runs.lost_questions import find_answer
 from tallystick.runs.notes import BEGUN, WINNER
-from tallystick.runs.scope import Action, Scope, outside_runs
-from tallystick.workflows.execution import Execution
+from tallystick.runs.scope import Action, Scope
 
 _Counts: TypeAlias = dict[str, dict[str, int]]
 """The calls that came before a question, by the place that made them and by their label."""
@@ -35,7 +35,7 @@ class MissedAnswers:
 
     async def load(self) -> None:
         """Read the answers to the questions that earlier executions have left open."""
-        run, people = self._run, cast("Execution", self._run.execution).store.questions
+        run = self._run
         stored = run.replay.stored.get(self._step.inside)
         for note in self._notes.of_kind(BEGUN) if stored and stored.step else ():
             if (asked := note.value).get("asked_in") != self._step.id or not note.seq:
@@ -46,16 +46,15 @@ class MissedAnswers:
             steps = map(run.replay.stored.get, asked["steps"])
             if not is_missed and any(each and each.step and each.step.ended_seq for each in steps):
                 continue  # That step has stopped waiting, as after a timeout.
-            with outside_runs(), suppress(TimeoutError):  # Nobody has answered.
-                if (found := await run.replay.log.find(asked["call"])) and found.is_completed:
+            with suppress(NotFound):  # A withdrawn question is due too.
+                if (answer := await find_answer(self._step, asked["call"], asked["id"])) is None or answer.was_read:
                     continue
-                with suppress(NotFound):  # The question was withdrawn.
-                    if await people.wait(run.agent[1], asked["id"], 0) is True:
-                        self._unused_yeses[asked["owner"]].add(asked["call"])
-                        continue
-                self._due[asked["owner"]][asked["call"]] = asked["before"]
-                if asked["steps"] and not is_missed:  # The answer stays due if its step now ends without it.
-                    self._notes.add(BEGUN, key, {})
+                if answer.is_yes:
+                    self._unused_yeses[asked["owner"]].add(asked["call"])
+                    continue
+            self._due[asked["owner"]][asked["call"]] = asked["before"]
+            if asked["steps"] and not is_missed:  # The answer stays due if its step now ends without it.
+                self._notes.add(BEGUN, key, {})
 
     def expect_interrupt(self, task: str, before: dict[str, int]) -> None:
         """Take a task that has yet to raise an answered interrupt again, with its `counts` at that interrupt."""

@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._model.question_names import id_in_workflow, is_hold
+from tallystick._model.question_names import asked_key, id_in_workflow
 from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import ASK, ONCE, call_name
@@ -27,25 +27,6 @@ _ID_CHARS: Final = 10
 _OWN_IDS_KEY: Final = digest_of(["own ids"])
 
 
-def is_asked_by_tallystick(question: Question) -> bool:
-    """Return whether it is the question of a hold or of `Asking.has_happened`, whose answer can repeat an effect.
-
-    All releases store this text, and it must stay: a worker refuses a stored question that differs from its own.
-    """
-    if is_hold(question.id):
-        return True
-    text = question.value
-    return isinstance(text, str) and text.startswith("Did ") and f" happen? step '{ONCE}" in text.replace('"', "'")
-
-
-def asked_key(question_id: str, retries: int, call_key: str = "") -> str:
-    """Return the key of the note which says that a workflow has stored a question since its last retry.
-
-    With the key of a call, it is the note that this call has taken an id which other questions may have had.
-    """
-    return digest_of([question_id, retries, *([call_key] if call_key else [])])
-
-
 class Asking:
     """Asks people for one execution of a run.
 
@@ -56,7 +37,7 @@ class Asking:
 
     Attributes:
         has_asked: this execution may have stored a question.
-        has_own_ids: the code has asked a question with an id of its choice.
+        own_ids: the ids that the code has chosen for its questions.
     """
 
     def __init__(
@@ -68,7 +49,7 @@ class Asking:
         token: str = "",
         people: Questions | None = None,
     ) -> None:
-        self.people, self.has_asked, self.has_own_ids = people, False, False
+        self.people, self.has_asked, self.own_ids = people, False, set[str]()
         self._agent, self._replay, self._unix_ms, self._wait, self._token = agent, replay, unix_ms, wait, token
         self._results_before: dict[str, int] = {}
         """For each question, how many results of steps its scope had got when the code first came to it."""
@@ -77,12 +58,13 @@ class Asking:
 
     @property
     def has_ever_had_own_ids(self) -> bool:
-        """Whether `has_own_ids` holds for this execution of a workflow, or has held for an earlier one."""
-        return self.has_own_ids or self._replay.notes.get(ASKED, _OWN_IDS_KEY) is not None
+        """Whether this execution of a workflow or an earlier one has chosen an id."""
+        return bool(self.own_ids) or self._replay.notes.get(ASKED, _OWN_IDS_KEY) is not None
 
     async def ask(self, caller: Caller, value: JSON, schema: JSON, timeout_s: float | None, own_id: str | None) -> JSON:
         """Equal questions are counted, as calls are. After a timeout, the next equal one waits for the same answer."""
-        self.has_own_ids |= own_id is not None
+        if own_id is not None:
+            self.own_ids.add(own_id)
         own_id = own_id and unshared_id(caller.scope, own_id)
 
         async def make(call: Call) -> JSON:
@@ -90,7 +72,7 @@ class Asking:
             if call.own_id is not None:  # It outlives a plain run, but no workflow, where models and loops reuse ids.
                 question = replace(question, id=call.own_id, run=question.run if self._token else "")
                 if self._token and self._replay.notes.get(ASKED, _OWN_IDS_KEY) is None:
-                    self._replay.notes.add(ASKED, _OWN_IDS_KEY, {})  # The wait stores it before the question.
+                    self._replay.notes.add(ASKED, _OWN_IDS_KEY, {"id": call.own_id})  # The wait stores it first.
             await self._note_steps(call, question)
             left_s = timeout_s if self._token else await self._time_left_s(call, timeout_s)
             return await self._replay.keep(call, await self._wait(call, question, left_s))

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import cached_property
 from typing import NamedTuple
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.question_names import asked_key, is_id_of_call
 from tallystick.errors import Invalid, NotFound
 from tallystick.runs.candidates import APPROVAL, is_of_program
-from tallystick.runs.identity import ASK, ONCE, function_in
+from tallystick.runs.identity import ASK, ONCE, call_name, function_in
 from tallystick.runs.notes import ASKED, Note, Notes
+from tallystick.runs.questions import is_asked_by_tallystick
 from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
@@ -31,27 +32,53 @@ class Asked(NamedTuple):
     epoch: int
 
 
+class Answer(NamedTuple):
+    """A person's answer. Anything but yes counts as declining, since a text or an object may mean no."""
+
+    is_yes: bool
+    was_read: bool
+
+
+async def find_answer(scope: Scope, call: str, question_id: str) -> Answer | None:
+    """Return the answer for the call with this name, if there is one. A withdrawn question raises `NotFound`."""
+    run = scope.run
+    with outside_runs(), suppress(TimeoutError):
+        if (found := await run.replay.log.find(call)) and found.is_completed:
+            return Answer(found.result is True, was_read=True)
+        if people := run.asking.people:
+            return Answer(await people.wait(run.agent[1], question_id, 0) is True, was_read=False)
+    return None
+
+
 class SkippedQuestions:
     """Finds the declined questions of a workflow's earlier executions that its code hasn't come to.
 
-    Any answer but yes counts as declining, since a text or an object may mean no.
-
     Attributes:
-        has_replaced: such an answer to a newer question has been taken to replace that of a skipped one.
+        has_replaced: a newer declined question has been taken to replace a skipped one.
     """
 
     def __init__(self, notes: Notes) -> None:
         self.has_replaced = False
         self._notes = notes
         self._is_declined: dict[Asked, bool] = {}
+        self._unnamed: dict[Asked, Note] = {}
+        self._left: dict[Asked, Note] = {}
+        self._after_errors: dict[Asked, Note] = {}
+        """Those that have followed a retried error. A retry makes its effects in front of them."""
+        self._is_loaded = False
 
-    async def declined(self, root: Scope, *, with_tools: bool) -> list[StoredCall]:
+    async def declined(self, root: Scope, *, with_tools: bool, is_end: bool = False) -> list[StoredCall]:
         """Return those questions, unless the code has got such an answer to a newer one, as after a new wording.
 
         Without `with_tools`, the approval of a tool counts only after a rollback, which uses the yes to an older turn.
         """
+        if root.run.replay.divergence.lost_tasks:  # Its questions were about a task that is now someone else's.
+            return []
+        await self._load(root)
+        if is_end:
+            self._left |= self._after_errors
         for asked in list(self._left):  # It only shrinks, so a long loop doesn't search again and again.
-            if digest_of(asked.outermost) in root.asked or not await self._was_declined(root, asked):
+            if await self._is_reached(root, asked) or not await self._was_declined(root, asked):
                 self._left.pop(asked, None)
         if not self._left:
             return []
@@ -67,39 +94,59 @@ class SkippedQuestions:
 
         self.has_replaced |= any(counts(each) for each in self._left if each.epoch < declined_epoch)
         self._left = {asked: note for asked, note in self._left.items() if asked.epoch >= declined_epoch}
-        return [
-            StoredCall(each.call, digest_of(each.outermost), note.step)
-            for each, note in self._left.items()
-            if counts(each)
-        ]
+        return [_as_call(asked, note) for asked, note in self._left.items() if counts(asked)]
 
-    @cached_property
-    def _left(self) -> dict[Asked, Note]:
-        is_of_later_work = self._notes.follows_retried_failure  # A retry makes its effects in front of those questions.
-        return {asked: note for asked, note in self._noted().items() if note.seq and not is_of_later_work(note.seq)}
+    async def _load(self, root: Scope) -> None:
+        if self._is_loaded:
+            return
+        self._unnamed = await self._find_unnamed(root)
+        for asked, note in (self._unnamed | self._noted()).items():
+            if note.seq:
+                (self._after_errors if self._notes.follows_retried_failure(note.seq) else self._left)[asked] = note
+        self._is_loaded = True
 
     def _noted(self) -> dict[Asked, Note]:
         return {
             Asked(**note.value["question"]): note for note in self._notes.of_kind(ASKED) if "question" in note.value
         }
 
+    async def _find_unnamed(self, root: Scope) -> dict[Asked, Note]:
+        """The notes of 0.3.0 are empty. Find their questions in the store, and give each a name for its call."""
+        run, found = root.run, dict[Asked, Note]()
+        if run.asking.people and any(note.seq and not note.value for note in self._notes.of_kind(ASKED)):
+            async for question in run.asking.people.of_run(run.agent[1], run.name):
+                notes = (self._notes.get(ASKED, asked_key(question.id, each)) for each in range(run.replay.retries + 1))
+                note = next(filter(None, notes), None)
+                if note and note.step and not (note.value or is_asked_by_tallystick(question)):
+                    name = call_name(run.name, ASK, note.key, 1)
+                    found[Asked(question.id, name, name, note.step.epoch)] = note
+        return found
+
+    async def _is_reached(self, root: Scope, asked: Asked) -> bool:
+        if (note := self._unnamed.get(asked)) is None:
+            return digest_of(asked.outermost) in root.asked
+        if asked.id in root.run.asking.own_ids or any(is_id_of_call(asked.id, each) for each in list(root.asked)):
+            return True
+        return bool(await root.run.replay.stored.inside_asked_steps([_as_call(asked, note)], root))
+
     async def _was_declined(self, root: Scope, asked: Asked) -> bool:
-        if asked not in self._is_declined:
-            if (found := await root.run.replay.log.find(asked.call)) and found.is_completed:
-                self._is_declined[asked] = found.result is not True
-            elif people := root.run.asking.people:
-                with suppress(TimeoutError, NotFound):
-                    self._is_declined[asked] = await people.wait(root.run.agent[1], asked.id, 0) is not True
+        with suppress(NotFound):
+            if asked not in self._is_declined and (answer := await find_answer(root, asked.call, asked.id)):
+                self._is_declined[asked] = not answer.is_yes
         return self._is_declined.get(asked, False)
+
+
+def _as_call(asked: Asked, note: Note) -> StoredCall:
+    return StoredCall(asked.call, digest_of(asked.outermost), note.step)
 
 
 async def call_with_answers(step: Scope, label: str, function: Callable[[], Awaitable[JSON]]) -> JSON:
     """Make an attempt at a step. If it skips an answer other than yes, stop it in a strict run, and otherwise warn."""
-    replay, people, due, is_refused = step.run.replay, step.run.asking.people, list[Note](), False
+    replay, due, is_refused = step.run.replay, list[Note](), False
     for note in replay.asked_in[step.id]:
-        with outside_runs(), suppress(TimeoutError, NotFound):  # The step may have saved an answer that it has got.
-            is_unread = not ((found := await replay.log.find(note.value["call"])) and found.is_completed)
-            if people and is_unread and await people.wait(step.run.agent[1], note.value["id"], 0) is not True:
+        with suppress(NotFound):
+            answer = await find_answer(step, note.value["call"], note.value["id"])
+            if answer and not (answer.is_yes or answer.was_read):  # The step may have saved one that it has read.
                 due.append(note)
     problem = f"step {label} no longer reaches the question at which it has waited, so it could ignore a no"
 

@@ -80,8 +80,7 @@ class Note:
     Attributes:
         key: says what it is about. A run has one note of each kind for a key.
         cause: that of its entries in the log.
-        seq: its place in the log, if an earlier execution wrote it; otherwise 0.
-        step: its entry, likewise; otherwise None.
+        step: its entry, if an earlier execution wrote it.
         was_sent: it may be stored.
     """
 
@@ -90,9 +89,13 @@ class Note:
     key: str
     value: dict[str, Any]
     cause: str = ""
-    seq: int = 0
     step: EarlierStep | None = None
     was_sent: bool = False
+
+    @property
+    def seq(self) -> int:
+        """Where an earlier execution wrote it, or 0."""
+        return self.step.ended_seq if self.step else 0
 
 
 class Notes:
@@ -118,7 +121,7 @@ class Notes:
             self._last_number = max(self._last_number, number)
             if step.is_completed and (stored := await self._log.find(step.name)) is not None:
                 value = cast("dict[str, Any]", stored.result)
-                found.append(Note(step.name, _KINDS[label], key, value, seq=step.ended_seq, step=step, was_sent=True))
+                found.append(Note(step.name, _KINDS[label], key, value, step=step, was_sent=True))
         forgotten = {name: note.seq for note in found if note.kind != OBJECT for name in note.value.get("names", ())}
         self._by_kind.clear()
         for note in found:

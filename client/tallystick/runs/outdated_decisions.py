@@ -42,6 +42,10 @@ class OutdatedDecisions:
         self._has_message = False
         self._asked_seqs: set[int] = set()
         """Where earlier executions asked the questions that have ended without an approval."""
+        self._results_at_answer: dict[str, int] = {}
+        """By the id of a scope, how many results its code had got before its last answered question."""
+        self._unapproved = ""
+        """The label of a step that a retry has made up for, if the last answer is older than its result."""
         self._checked: dict[str, tuple[int, ...]] = {}
         self._skips_nothing: set[tuple[str, int]] = set()
         """Both say in which states a kind of effect has passed a check, so a long loop doesn't repeat the search."""
@@ -70,6 +74,12 @@ class OutdatedDecisions:
         """Before a new effect, hold the run or warn if an effect or an approval has followed a replaced step."""
         root, divergence = call.caller.scope.chain[0], self._replay.divergence
         await self._check_skipped_work(call)
+        if self._unapproved:
+            self._notes.warn(
+                f"a retry has got a result from {self._unapproved}, and has then used the answer to a question that is "
+                "older than that result. Check whether the person has approved what the run has done next. If the "
+                "question shows everything that it is about, a retry asks again when that changes"
+            )
         if not self._has_changes(root) or self._checked.get(call.label) == (state := self._state(root)):
             return
         if (has_diverged := divergence.has_noted(call)) and not divergence.is_strict:
@@ -83,7 +93,7 @@ class OutdatedDecisions:
         elif effects := await self._after_other_tasks(partial(self._effects_of_replaced, call)):
             await self._stop_after_change(call, effects[0], _passing(effects[0]))
         elif effects := await self._after_other_tasks(partial(self._used_effects, root)):
-            self._warn(f"since this run's call of {effects[0].label}", "Check that they agree")
+            self._warn_of_used(effects[0])
         elif await self._after_other_tasks(partial(self._before_replies, root)):
             self._warn(
                 "before a message or answer that may be about the earlier one", "Check whether that was an approval"
@@ -113,31 +123,43 @@ class OutdatedDecisions:
             await self._stop(call, passed[0], problem, [each.id for each in passed])
         else:
             self._skips_nothing.add(state)
+        self._warn_of_replaced_answer()
+
+    def _warn_of_replaced_answer(self) -> None:
         if self._skipped.has_replaced:
             self._notes.warn(
-                f"a replay has made an effect {SKIPS_ANSWER}. Unless its newer question replaces that one, check "
-                "whether the run has ignored a no"
+                f"a replay has continued {SKIPS_ANSWER}. Unless its newer question replaces that one, check whether "
+                "the run has ignored a no"
             )
 
     async def declined_before(self, effect: Call) -> list[StoredCall]:
         """Return the declined questions that the code hasn't come to. A decision covers one kind of effect."""
         scope = effect.caller.scope
-        if self._replay.divergence.lost_tasks:  # Its questions were about a task that is now someone else's.
-            return []
         is_of_adapter = effect.label.startswith(OF_ADAPTERS) or _is_in_turn(scope)
         declined = await self._skipped.declined(scope.chain[0], with_tools=not is_of_adapter)
         accepted = self._accepted() if declined else ()
         return [each for each in declined if f"{each.id}/{effect.label}" not in accepted]
 
-    async def check_end(self, root: Scope) -> None:
-        """Warn if the run's function has returned without one of those questions."""
-        if self._not_accepted(await self._skipped.declined(root, with_tools=False)):
-            self._notes.warn(f"a replay has ended {SKIPS_ANSWER}. Check whether the run has ignored a no")
+    async def declined_so_far(self, root: Scope, *, is_end: bool = False) -> list[StoredCall]:
+        """Return those of them that no decision or warning has been about."""
+        return self._not_accepted(await self._skipped.declined(root, with_tools=True, is_end=is_end))
+
+    async def check_end(self, root: Scope, *, has_result: bool) -> None:
+        """Warn if the run's function has skipped one of those questions, or if its result may contradict an effect."""
+        if await self.declined_so_far(root, is_end=True):
+            what = "retry" if self._replay.retries else "replay"
+            self._notes.warn(f"a {what} has ended {SKIPS_ANSWER}. Check whether the run has ignored a no")
+        self._warn_of_replaced_answer()
+        if has_result and self._has_changes(root) and (effects := await self._used_effects(root)):
+            self._warn_of_used(effects[0])
+
+    def _warn_of_used(self, effect: StoredCall) -> None:
+        self._warn(f"since this run's call of {effect.label}", "Check that they agree")
 
     def _warn(self, when: str, advice: str) -> None:
         self._notes.warn(
-            f"a changed step has returned another result {when}, and the run's later effects may use the new result. "
-            f"{advice}. With identified_by, a step keeps its result when its other arguments change"
+            f"a changed step has returned another result {when}, and the run's later effects and its own result may "
+            f"use the new one. {advice}. With identified_by, a step keeps its result when its other arguments change"
         )
 
     def _has_changes(self, scope: Scope) -> bool:
@@ -233,6 +255,10 @@ class OutdatedDecisions:
             if decided.value["asks_again"]:
                 return True
             asked_seq = decided.seq
+        if self._replay.retries:
+            since, self._results_at_answer[scope.id] = self._results_at_answer.get(scope.id, 0), results_before
+            follows_error = self._notes.follows_retried_failure(asked_seq)
+            self._unapproved = self._steps.first_newer(scope, since, results_before, asked_seq) if follows_error else ""
         if not asked_seq or self._replay.before_cancel:
             return False
         # A framework's turn has its own check of what the code around it has given it.

@@ -35,6 +35,7 @@ from tallystick._rpc.watch import current_revision, watch
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
+from tallystick.runs.identity import ONCE
 from tallystick.runs.json_conversion import sent_shape
 from tallystick.runs.retry import mark_final
 from tallystick.v1 import state_pb2
@@ -132,6 +133,17 @@ class Question:
     def from_json(cls, stored: Mapping[str, Any]) -> Question:
         """Return the question for its stored form. Fields of later versions are left out."""
         return cls(**{name: stored[name] for name in cls.__dataclass_fields__ if name in stored})
+
+
+def is_asked_by_tallystick(question: Question) -> bool:
+    """Return whether it is the question of a hold or of `Asking.has_happened`, whose answer can repeat an effect.
+
+    All releases store this text, and it must stay: a worker refuses a stored question that differs from its own.
+    """
+    if is_hold(question.id):
+        return True
+    text = question.value
+    return isinstance(text, str) and text.startswith("Did ") and f" happen? step '{ONCE}" in text.replace('"', "'")
 
 
 def schema_of(schema: Mapping[str, JSONLike] | type | None) -> JSON:
@@ -317,6 +329,13 @@ class Questions:
         """Yield the questions without an answer, oldest first; with `limit`, only those that were stored first."""
         for question in await self._open(agent, timeout_s, limit, prefix, holds=holds):
             yield question
+
+    async def of_run(self, agent: str, run: str) -> AsyncGenerator[Question, None]:
+        """Yield the questions of a run that haven't ended, with or without answers."""
+        async for name in self._names(agent, None):
+            with suppress(NotFound):
+                if (question := await self.get(agent, _id_in(name))).run == run:
+                    yield question
 
     async def follow(
         self, agent: str | None, timeout_s: float | None, prefix: str = "", *, holds: bool = False

@@ -114,6 +114,10 @@ class ReplacedSteps:
         """Return how many results the code in a scope has got so far."""
         return len(self._results(scope).every)
 
+    def first_newer(self, scope: Scope, start: int, end: int, seq: int) -> str:
+        """Return the label of the first result in this range of a scope's results that is newer than a seq, or ""."""
+        return next((each.label for each in self._results(scope).every[start:end] if each.seq > seq), "")
+
     def count_suspects(self, scope: Scope) -> int:
         """Return how many calls may have replaced others. Unless there are some, `find` returns nothing."""
         return len(self._results(scope).suspects) + (0 if scope.inside else len(self._turns))

@@ -246,7 +246,7 @@ class _DryExecution(Execution):
         if not (problem or repeated) and await self._replaces_step_before_question():
             problem = "a changed step comes before its question, whose answer may be about the earlier result"
         if not (problem or repeated) and await self._skips_declined_question():
-            problem = f"it makes a new effect {SKIPS_ANSWER}"
+            problem = f"it continues {SKIPS_ANSWER}"
         return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)
 
     async def _note_hold(self, call: Call, _passed: Sequence[StoredCall], problem: str) -> None:
@@ -396,8 +396,11 @@ class _DryExecution(Execution):
         return any(each.seq < asked_seq for each in passed)
 
     async def _skips_declined_question(self) -> bool:
-        effect = next(filter(self._replay.is_effect, self._new_calls()), None)
-        return effect is not None and bool(await self._replay.outdated.declined_before(effect))
+        outdated = self._replay.outdated
+        if effect := next(filter(self._replay.is_effect, self._new_calls()), None):
+            return bool(await outdated.declined_before(effect))
+        # Behind a new step, the code may still come to the question.
+        return self._was_waiting and not self._has_new_work() and bool(await outdated.declined_so_far(self._scope))
 
     def _new_calls(self) -> list[Call]:
         return [each for each in self._dry.stopped if not self._replay.stored.get(each.name)]

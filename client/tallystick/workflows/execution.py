@@ -388,7 +388,7 @@ class Execution:
                 return workflow_pb2.RUN_STATUS_CANCELLED, None
             if self._stored.has_run_before:
                 await self._replay.divergence.warn_of_unasked(scope)
-                await self._replay.outdated.check_end(scope)
+                await self._replay.outdated.check_end(scope, has_result=result is not None)
             if test := UNDER_TEST.get():
                 test.results[self.agent[1], self.id] = result
             return workflow_pb2.RUN_STATUS_DONE, self._workflow.types.result_json(result)

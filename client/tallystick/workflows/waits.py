@@ -14,9 +14,9 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.question_names import asked_key
 from tallystick.errors import Invalid, NotFound
 from tallystick.leases.lease import ClaimedLease
-from tallystick.runs.asking import asked_key
 from tallystick.runs.call import Call
 from tallystick.runs.contestants import Received, record_received, take_turn
 from tallystick.runs.identity import ASK, LIMIT, NOTE, RECEIVE, SLEEP, WAIT_FOR, call_name
@@ -224,7 +224,7 @@ class Waits:
         if suspends := call.is_poll and not call.caller.scope.inside and not self._code.may_catch_error():
             timeout_s = None
         wait = replace(await self._wait_of(call, timeout_s, partial(self._answered, question)), question=question.id)
-        if may_share_id := self._run.asking.has_own_ids and call.is_question and not call.has_lost:
+        if may_share_id := bool(self._run.asking.own_ids) and call.is_question and not call.has_lost:
             await self._free_id(call, question)
         async with self.cuts.asking(call, question.id, self._asked_key(question)):
             answer = await self._answer(call, wait, question, timeout_s, suspends=suspends)
@@ -242,7 +242,7 @@ class Waits:
                 if asked := notes.get(ASKED, self._asked_key(question)):
                     await notes.forget([asked])
                 await self._people.withdraw(question.agent, question_id=question.id)
-            notes.add(ASKED, key, {})
+            notes.add(ASKED, key, {"id": question.id})
 
     def _asked_key(self, question: Question) -> str:
         return asked_key(question.id, self._stored.retries)
@@ -252,7 +252,7 @@ class Waits:
     ) -> JSON:
         notes, key = self._replay.notes, self._asked_key(question)
         if notes.get(ASKED, key) is None:  # Otherwise a question that is missing has been withdrawn.
-            if self._run.asking.has_own_ids:
+            if self._run.asking.own_ids:
                 await self._people.withdraw_of_other_run(question)
             with suppress(TimeoutError):
                 return await self._people.ask(question, 0)
@@ -262,7 +262,7 @@ class Waits:
         if suspends:
             self._suspension.press()
             if notes.get(ASKED, _poll_key(question.id)) is None:
-                notes.add(ASKED, _poll_key(question.id), {})
+                notes.add(ASKED, _poll_key(question.id), {"id": question.id})
         await notes.write()
         await self.waiting(wait, lambda: self._people.wait(question.agent, question.id, None))
         try:

@@ -6,8 +6,8 @@ import pytest
 
 import tallystick
 from tallystick import Mutation, ops
-from tallystick.runs.asking import is_asked_by_tallystick
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.questions import is_asked_by_tallystick
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, simulated
 from tests.simulated.workflows.test_deploys import is_held
 

@@ -36,7 +36,15 @@ BY_TASK = {
     "key": lambda agent, task: bot(task, key=task),
     "question with id": lambda agent, task: agent.ask("Title?", as_type=str, id=task),
 }
-WORK = BY_ORDER | EQUAL | BY_TASK | {"effect": lambda agent, task: pay(1, task)}
+
+
+async def pays_unless_asked(agent, task):
+    return await (agent.ask("Title?", as_type=str) if task == "a" else pay(1, task))
+
+
+WORK = (
+    BY_ORDER | EQUAL | BY_TASK | {"effect": lambda agent, task: pay(1, task), "question or effect": pays_unless_asked}
+)
 
 
 @tallystick.workflow(strict=True)
@@ -104,3 +112,10 @@ async def test_the_hold_before_the_next_tasks_effect_advises_to_make_it(cluster,
             await run.resolve("keep")
         await run.resolve("repeat")
         assert await run.result(timeout_s=300) == "b"
+
+
+@simulated(contexts=True)
+async def test_an_answer_about_the_lost_task_does_not_hold_the_next_one(cluster, client):
+    async with retried(client, "question or effect") as run:
+        assert await run.result(timeout_s=300) == "b"
+        assert not any("other than yes" in each for each in (await run.info()).warnings)

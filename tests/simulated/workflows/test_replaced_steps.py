@@ -21,6 +21,10 @@ def sent():
     return [each for each in happened if not each.endswith("prompt")]
 
 
+async def sent_by_now():
+    return sent()
+
+
 @tallystick.step
 async def write(prompt):
     return prompt.split()[0]
@@ -242,6 +246,24 @@ async def test_a_run_warns_if_two_effects_get_different_results_of_one_step(clus
 
 
 @tallystick.workflow(strict=True)
+async def reports_what_it_has_sent(agent):
+    await send(draft := await write(prompt()))
+    await agent.receive()
+    return draft
+
+
+@pytest.mark.parametrize("changed", ["new prompt", "old and longer prompt"])
+@simulated()
+async def test_a_run_warns_if_its_result_may_contradict_an_effect(cluster, client, changed):
+    async with client.worker(reports_what_it_has_sent):
+        run = await waiting(client, reports_what_it_has_sent)
+        happened.append(changed)
+        await client.agent("a").send("now")
+        differs = [await run.result(timeout_s=60)] != sent()
+    assert ["Check that they agree" in each for each in (await run.info()).warnings] == [True] * differs
+
+
+@tallystick.workflow(strict=True)
 async def reviews_turn(agent):
     draft = await turn(prompt()[:3])
     if await agent.ask("Send it?"):
@@ -400,7 +422,8 @@ async def edits_steps(agent, old, new):
 async def test_a_run_warns_if_it_comes_to_an_open_question_with_other_results(cluster, client, old, new, warns):
     async with client.worker(edits_steps):
         run = await waiting(client, edits_steps, old, new)
-        await asyncio.sleep(150)  # until its first reminder
+        await poll(sent_by_now, within_s=200, what="the run has sent a reminder")
+        await has_status(run, "waiting")
         happened.append("new prompt")
         await answer(client)
         assert await run.result(timeout_s=60)
@@ -451,7 +474,7 @@ async def compensates_later(agent):
     choice = await write(prompt())
     await agent.receive()
     await (send("refund") if choice == "old" else give_voucher(1))
-    await agent.sleep(600)
+    await agent.receive()
     await agent.update({"status": "closed"})
 
 
@@ -464,7 +487,7 @@ async def test_a_rollback_does_not_add_a_refund_to_the_voucher_of_the_newer_code
         await client.agent("a").send("now")
         await has_status(run, "waiting")
         happened.append("old prompt")
-        await asyncio.sleep(600)
+        await client.agent("a").send("thanks")
         assert "a rollback" in (await is_held(run)).detail
         if repeats:
             await run.resolve("repeat")

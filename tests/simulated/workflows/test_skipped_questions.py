@@ -1,15 +1,17 @@
 """A no still counts if a deploy or a rollback makes a workflow skip its question."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 
 import tallystick
 from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
+from tallystick.runs.notes import ASKED, Notes
 from tests.simulated.workflows.harness import happened, has_status, simulated
 from tests.simulated.workflows.test_deploys import is_held
 from tests.simulated.workflows.test_kept_steps import post
+from tests.simulated.workflows.test_replaced_effects import without_origins
 from tests.simulated.workflows.test_replaced_steps import (
     answer,
     ask_reviewer,
@@ -28,11 +30,14 @@ pytestmark = pytest.mark.slow
 @tallystick.workflow
 async def asks_about_large_refunds(agent, how):
     is_large = (await write(prompt()) if how == "model" else prompt()[:3]) == "old"
-    is_allowed = not is_large or await (ask_reviewer() if how == "step" else agent.ask("Pay?"))
+    own_id = "pay" if how == "id" else None
+    is_allowed = not is_large or await (ask_reviewer() if how == "step" else agent.ask("Pay?", id=own_id))
     await agent.receive()
     for order in (1, 2) if is_allowed else ():
         await give_voucher(order)
         await agent.sleep(60)
+    if not is_allowed:
+        await agent.update({"status": "declined"})
 
 
 async def answered(client, how, *, value=False, is_read=False):
@@ -64,6 +69,53 @@ async def test_a_strict_run_is_held_before_it_pays_what_a_person_has_declined(cl
             happened.append("old prompt")
         await run.result(timeout_s=600)
     assert sent() == ["voucher 1", "voucher 2"] * repeats
+
+
+@pytest.mark.parametrize("value", [True, False])
+@simulated()
+async def test_the_check_reports_a_skipped_no_before_another_wait(cluster, client, value):
+    async with client.worker(asks_about_large_refunds):
+        run = await waiting(client, asks_about_large_refunds, "limit")
+        await answer(client, value)
+        await is_past_question(run)
+    assert (await client.check_runs(asks_about_large_refunds))[0].is_unchanged
+    happened.append("new prompt")
+    assert (await client.check_runs(asks_about_large_refunds))[0].is_safe == value
+
+
+@contextmanager
+def without_names_of_questions():
+    """Store questions as 0.3.0 did."""
+    add = Notes.add
+
+    def add_empty(notes, kind, key, value, cause=""):
+        return add(notes, kind, key, {} if kind == ASKED else value, cause)
+
+    with without_origins(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Notes, "add", add_empty)
+        yield
+
+
+@pytest.mark.parametrize("skips", [True, False])
+@pytest.mark.parametrize(("how", "is_read"), [("limit", False), ("limit", True), ("id", False), ("step", True)])
+@simulated()
+async def test_a_no_counts_if_the_last_release_has_asked_the_question(cluster, client, how, is_read, skips):
+    with without_names_of_questions():
+        async with client.worker(asks_about_large_refunds):
+            run = await client.agent("a").start(asks_about_large_refunds, how)
+            if is_read:
+                await answer(client, value=False)
+            await (is_past_question(run) if is_read else has_status(run, "waiting"))
+    if not is_read:
+        await answer(client, value=False)
+    happened.extend(["new prompt"] * skips)
+    await client.agent("a").send("now")
+    async with client.worker(asks_about_large_refunds, strict=True):
+        if skips:
+            assert "other than yes" in (await is_held(run)).detail
+            await run.resolve("repeat")
+        await run.result(timeout_s=600)
+    assert (sent(), (await run.info()).warnings) == (["voucher 1", "voucher 2"] * skips, ())
 
 
 @pytest.mark.parametrize("value", [True, False])
@@ -106,15 +158,17 @@ async def test_a_skipped_amount_holds_an_effect_and_otherwise_leaves_a_warning(c
     assert (sent(), ["ignored a no" in each for each in (await run.info()).warnings]) == ([], [True] * (not pays))
 
 
+@pytest.mark.parametrize("pays", [True, False])
 @simulated()
-async def test_the_amount_for_a_reworded_question_replaces_the_earlier_one(cluster, client):
+async def test_the_amount_for_a_reworded_question_replaces_the_earlier_one(cluster, client, pays):
     async with client.worker(asks_for_amount):
-        run = await waiting(client, asks_for_amount, pays=True)
+        run = await waiting(client, asks_for_amount, pays)
         happened.append("new prompt")
         await answer(client, 1)
         await answer(client, 2)
         await run.result(timeout_s=60)
-    assert (sent(), ["newer question" in each for each in (await run.info()).warnings]) == (["voucher 2"], [True])
+    assert sent() == ["voucher 2"] * pays
+    assert ["newer question" in each for each in (await run.info()).warnings] == [True]
 
 
 @tallystick.workflow(strict=True)
@@ -141,6 +195,8 @@ async def test_a_call_that_is_held_for_two_reasons_is_made_after_two_decisions(c
 
 @tallystick.workflow(strict=True)
 async def pays_in_turn(agent):
+    if prompt() == "ending prompt":
+        return
     if prompt() == "skipping prompt":
         await post("audit")
         await give_voucher(1)
@@ -173,6 +229,16 @@ async def test_each_kind_of_effect_is_held_if_the_code_skips_a_turn_with_a_no(cl
         await answer(client, value=False)
         await run.resolve("repeat", hold=(await is_held(run)).hold)
         assert ("calls give-voucher without" in (await is_held(run)).detail, sent()) == (True, ["audit"])
+
+
+@simulated()
+async def test_a_run_warns_if_it_ends_without_a_turn_with_a_no(cluster, client):
+    async with client.worker(pays_in_turn):
+        run = await waiting(client, pays_in_turn)
+        happened.append("ending prompt")
+        await answer(client, value=False)
+        await run.result(timeout_s=60)
+    assert ["ignored a no" in each for each in (await run.info()).warnings] == [True]
 
 
 @tallystick.workflow(strict=True)
@@ -253,3 +319,67 @@ async def test_a_run_warns_if_an_id_lets_one_answer_count_twice(cluster, client,
             await answer(client)
         assert await run.result(timeout_s=60) == [True] * len(texts)
     assert ["counted twice" in each for each in (await run.info()).warnings] == [True] * (answers == 1)
+
+
+# Retries
+
+
+@tallystick.step(attempts=1)
+async def screen(order):
+    if order == 1 and prompt() == "old prompt":
+        raise ConnectionError
+    return order
+
+
+async def retried(client, workflow, *args, answer_with):
+    """Fail a run after one answer, repair its service, and retry it."""
+    run = await waiting(client, workflow, *args)
+    await answer(client, answer_with)
+    await has_status(run, "failed")
+    happened.append("repaired prompt")
+    await run.retry()
+    return run
+
+
+@tallystick.workflow(strict=True)
+async def asks_if_screening_fails(agent):
+    try:
+        await screen(1)
+    except ConnectionError:
+        if not await agent.ask("Pay?"):
+            raise
+    await give_voucher(1)
+
+
+@simulated()
+async def test_a_retry_warns_if_it_skips_the_no_that_has_followed_its_error(cluster, client):
+    async with client.worker(asks_if_screening_fails):
+        run = await retried(client, asks_if_screening_fails, answer_with=False)
+        await run.result(timeout_s=60)
+    assert ["ignored a no" in each for each in (await run.info()).warnings] == [True]
+
+
+@tallystick.workflow(strict=True)
+async def pays_batches(agent, batches, question):
+    errors = []
+    for batch in batches:
+        outcomes = await asyncio.gather(*map(screen, batch), return_exceptions=True)
+        errors += [each for each in outcomes if isinstance(each, Exception)]
+        if (orders := [each for each in outcomes if each in batch]) and await agent.ask(question.format(orders)):
+            for order in orders:
+                await give_voucher(order)
+    if errors:
+        raise ExceptionGroup("some orders have failed", errors)
+    await agent.update({"status": "paid"})
+
+
+@pytest.mark.parametrize(("batches", "question"), [([[1, 2]], "Pay?"), ([[1, 2]], "Pay {}?"), ([[1], [2]], "Pay {}?")])
+@simulated()
+async def test_a_retry_warns_if_an_old_yes_covers_an_item_that_had_failed(cluster, client, batches, question):
+    async with client.worker(pays_batches):
+        run = await retried(client, pays_batches, batches, question, answer_with=True)
+        if asks_again := "{}" in question:
+            await answer(client)
+        await run.result(timeout_s=60)
+    assert sent() == ["voucher 2", "voucher 1"]
+    assert ["older than that result" in each for each in (await run.info()).warnings] == [True] * (not asks_again)

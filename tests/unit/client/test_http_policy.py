@@ -6,7 +6,7 @@ import pytest
 
 import tallystick
 from tallystick.http import Policy
-from tallystick.runs.asking import is_asked_by_tallystick
+from tallystick.runs.questions import is_asked_by_tallystick
 from tallystick_node.core.checks import check_name
 
 
