@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from tallystick.runs.child_runs import ChildCall
 from tallystick.runs.equal_calls import Counts, Wanted
-from tallystick.runs.failures import Failures
 from tallystick.runs.identity import ASK
 from tallystick.runs.notes import FAILURE, Notes
+from tallystick.runs.retries.failures import Failures
 from tallystick.runs.scope import ResultOrder
 from tests.mutants.guard import Guard, replaced
 from tests.programs.histories import run_seed

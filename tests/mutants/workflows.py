@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tallystick.runs.permits import Permits
+from tallystick.runs.limits.permits import Permits
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows import suspension
 from tallystick.workflows.cancellation import Cancellation

@@ -69,7 +69,7 @@ from tallystick.payloads.upload import Source
 from tallystick.payloads.values import OnPayloadProgress, PayloadInfo
 from tallystick.retention import CompactedLog, RetainedLog, Retention, RetentionInfo, RetentionPlan, RetentionPolicy
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
-from tallystick.runs.limit_block import LimitBlock
+from tallystick.runs.limits.limit_block import LimitBlock
 from tallystick.runs.pause import Pause
 from tallystick.runs.questions import Question
 from tallystick.runs.step_values import Step, StepError

@@ -68,17 +68,17 @@ from tallystick.leases.write_epoch import NO_LEASE, BorrowedEpoch, WriteEpoch
 from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
 from tallystick.retention import CompactedLog
-from tallystick.runs import races
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step, warn_of_wait
+from tallystick.runs.changes.named_steps import watch_step
 from tallystick.runs.json_conversion import reader
 from tallystick.runs.large_results import looks_like_reference
 from tallystick.runs.lasting import marking
 from tallystick.runs.lifecycle import Runs
-from tallystick.runs.limit_block import LimitBlock
-from tallystick.runs.named_steps import watch_step
+from tallystick.runs.limits.limit_block import LimitBlock
 from tallystick.runs.pause import Pause, PauseLeases
 from tallystick.runs.pitfalls import used_outbox_in_workflow
 from tallystick.runs.questions import Questions
+from tallystick.runs.races.first import first
 from tallystick.runs.scope import CURRENT, record_use
 from tallystick.runs.step_function import check_not_generator, is_async
 from tallystick.runs.steps import StepChange, StepOperations, StepRequests, Steps
@@ -1510,7 +1510,7 @@ class Agent:
         Raises:
             Invalid: The call is not made in a run, or an argument can't take part in a race.
         """
-        return await races.first(key, coroutines)
+        return await first(key, coroutines)
 
     @must_await
     async def results(self, children: Iterable[RunHandle[Any]], *, return_exceptions: bool = False) -> list[Any]:

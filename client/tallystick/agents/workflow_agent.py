@@ -15,7 +15,7 @@ from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid, Reason, Refused
 from tallystick.history.diff import diff
 from tallystick.runs.agent_step import Effect
-from tallystick.runs.former_calls import Values
+from tallystick.runs.changes.former_calls import Values
 from tallystick.runs.json_conversion import from_json
 from tallystick.runs.log import AgentLog
 from tallystick.runs.scope import CURRENT, Scope

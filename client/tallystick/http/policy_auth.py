@@ -21,8 +21,8 @@ from tallystick.http.auth import Auth, Start, result_of, with_stored_facts
 from tallystick.http.need import Need, Reads
 from tallystick.http.policy import Policy
 from tallystick.http.store import OpenRun, Store
-from tallystick.runs.failures import EFFECT_AFTER, STEP_AFTER
 from tallystick.runs.questions import Question, is_asked_by_tallystick
+from tallystick.runs.retries.failures import EFFECT_AFTER, STEP_AFTER
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import IfBusy
 from tallystick.workflows.values import STATUSES, RunStatus

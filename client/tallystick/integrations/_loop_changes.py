@@ -12,11 +12,11 @@ from tallystick.errors import Invalid
 from tallystick.integrations._missed_answers import MissedAnswers
 from tallystick.integrations._moved_keys import check_first_key
 from tallystick.integrations._ported_loops import PortCheck
-from tallystick.runs.candidates import APPROVAL, CANDIDATES, is_of_program
-from tallystick.runs.contestants import contestants_in
+from tallystick.runs.changes.candidates import APPROVAL, CANDIDATES, is_of_program
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import STEP_LABELS, call_digest, call_name
 from tallystick.runs.notes import KEPT, PASSED
+from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.replay import outer_of
 from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.runs.step_function import StepCall

@@ -11,9 +11,9 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.runs.contestants import contestants_in
 from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN, WINNER, Note
+from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import Execution, execution_of
 

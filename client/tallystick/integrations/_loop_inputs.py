@@ -26,13 +26,13 @@ from tallystick.integrations._loop_changes import may_have_handled_error, unaske
 from tallystick.integrations._loop_moves import Displaced, Inputs, Moves
 from tallystick.integrations._loop_series import Series
 from tallystick.runs.call import Call
-from tallystick.runs.candidates import repeat_key
-from tallystick.runs.divergence import Decision
+from tallystick.runs.changes.candidates import repeat_key
+from tallystick.runs.changes.divergence import Decision
+from tallystick.runs.changes.newest_outcomes import Subtree, tasks_around
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.equal_questions import call_key
 from tallystick.runs.identity import LIMIT, call_digest, call_name, call_parts
-from tallystick.runs.newest_outcomes import Subtree, tasks_around
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Note
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
-from tallystick.runs.contestants import Contestant, contestants_in
 from tallystick.runs.notes import BEGUN, WINNER
+from tallystick.runs.races.contestants import Contestant, contestants_in
 from tallystick.runs.scope import Scope
 
 

@@ -9,8 +9,8 @@ from weakref import ref
 
 from tallystick._model.digests import digest_of
 from tallystick.integrations._loop_moves import Moves
-from tallystick.runs.contestants import Contestant
 from tallystick.runs.notes import BEGUN, Note
+from tallystick.runs.races.contestants import Contestant
 from tallystick.runs.scope import Scope
 
 

@@ -49,20 +49,20 @@ from tallystick.integrations._moved_keys import has_taken_key
 from tallystick.integrations._ported_loops import PortCheck
 from tallystick.integrations._uncounted_calls import note_durable_loop, setting, watching_calls
 from tallystick.runs.call import Call
-from tallystick.runs.candidates import APPROVAL, is_of_program
-from tallystick.runs.contestants import contestants_in, contestants_of
+from tallystick.runs.changes.candidates import APPROVAL, is_of_program
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS, OWN_COUNTS
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.http_errors import is_rejection
 from tallystick.runs.identity import call_digest, call_name, call_parts
+from tallystick.runs.limits.step_limit import StepLimit
 from tallystick.runs.notes import BEGUN, DIVERGED, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
+from tallystick.runs.races.contestants import contestants_in, contestants_of
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_clock import StepClock
 from tallystick.runs.step_function import step_function
-from tallystick.runs.step_limit import StepLimit
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import POOL_TASK, PoolTask
 from tallystick.runs.unsaved_turns import UnsavedTurn

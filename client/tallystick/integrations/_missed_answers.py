@@ -9,10 +9,10 @@ from typing import TypeAlias
 from tallystick._model.digests import digest_of
 from tallystick._model.question_names import id_in_workflow
 from tallystick.errors import Invalid, NotFound
-from tallystick.runs.contestants import contestants_around
+from tallystick.runs.changes.lost_questions import find_answer
 from tallystick.runs.identity import ASK, ONCE
-from tallystick.runs.lost_questions import find_answer
 from tallystick.runs.notes import BEGUN, WINNER
+from tallystick.runs.races.contestants import contestants_around
 from tallystick.runs.scope import Action, Scope
 
 _Counts: TypeAlias = dict[str, dict[str, int]]

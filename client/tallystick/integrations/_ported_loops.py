@@ -12,11 +12,11 @@ from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._loop_races import loops_of_other_races
 from tallystick.runs.call import Call
-from tallystick.runs.contestants import Contestant
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import STEP_LABELS
 from tallystick.runs.notes import DIVERGED, KEPT
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.races.contestants import Contestant
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.execution import execution_of

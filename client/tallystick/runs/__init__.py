@@ -16,14 +16,15 @@ Read `replay.py` first: it has the path that every call takes. The other modules
 
     the decorator   step_decorator, step_function, step_types, state
     its values      json_conversion, shapes, losses, previews
-    its attempts    retry, http_errors
-    a run           lifecycle (begins and ends it), scope, current, threads, spare_threads, lease, pause,
+    its attempts    retry, http_errors, step_clock
+    a run           lifecycle (begins and ends it), scope, current, threads, forks, lease, pause, tracing,
                     pitfalls, unsaved_turns and dry_runs (warnings)
-    its calls       call, run (steps and recorded calls), once_per, asking, questions, child_runs, races, contestants
-    continuing it   identity (stored names), equal_calls, equal_questions, notes, recorded_arguments
-    after an error  failed_calls, stored_errors, failures (which ones are tried again), after_error, skipped_work
-    changed code    stored_calls, lasting, former_calls, divergence, candidates, mix_ups, replaced_steps,
-                    outdated_decisions
+    its calls       call, run (steps and recorded calls), once_per, child_runs, races/, limits/
+    its questions   asking, questions, tool_questions
+    continuing it   identity (stored names), stored_calls, lasting, equal_calls, equal_questions, notes,
+                    recorded_arguments
+    after an error  stored_errors, retries/
+    changed code    changes/
     stored steps    log (those of a run), agent_step (`agent.step`), steps (`agent.steps`), step_values, large_results,
                     turn
 """

@@ -142,7 +142,7 @@ class Asking:
         return Question(question_id, agent, branch, self._replay.run_name, value, schema, self._unix_ms())
 
     async def _note_steps(self, call: Call, question: Question) -> None:
-        """For `lost_questions.py`, note which call leads from each step around a question towards it."""
+        """For `changes/lost_questions.py`, note which call leads from each step around a question towards it."""
         steps, key, replay = call.caller.scope.chain[1:], digest_of(call.name), self._replay
         is_in_adapter = any(each.on_call and each.id not in replay.asked_in for each in steps)
         if steps and not (is_in_adapter or replay.notes.get(ASKED, key)):

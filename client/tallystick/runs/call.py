@@ -10,10 +10,10 @@ from tallystick._model.json import JSON
 from tallystick.runs.identity import CHILD
 
 if TYPE_CHECKING:
-    from tallystick.runs.contestants import Contestant
-    from tallystick.runs.former_calls import Values
+    from tallystick.runs.changes.former_calls import Values
     from tallystick.runs.log import StoredStep
     from tallystick.runs.notes import Note
+    from tallystick.runs.races.contestants import Contestant
     from tallystick.runs.scope import Caller
     from tallystick.runs.step_function import StepCall
 

@@ -18,7 +18,7 @@ from tallystick._model.shaped import Shaped
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
-from tallystick.runs.former_calls import Values
+from tallystick.runs.changes.former_calls import Values
 from tallystick.runs.identity import CHILD, function_name, run_identity, without_partial
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.notes import CHILD_BEGUN

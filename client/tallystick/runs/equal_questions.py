@@ -15,11 +15,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.contestants import MadeCall
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import ASK, call_name, call_parts
 from tallystick.runs.log import EarlierStep
 from tallystick.runs.notes import FAILURE, WAIT, WINNER, Note, Notes
+from tallystick.runs.races.contestants import MadeCall
 from tallystick.runs.scope import Caller
 
 

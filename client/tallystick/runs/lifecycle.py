@@ -23,10 +23,9 @@ from tallystick.errors import Invalid, TallystickError, Unavailable, Undecided
 from tallystick.leases.write_epoch import NO_LEASE, PauseGate
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
+from tallystick.runs.changes.former_calls import Values, former_runs, has_classes
 from tallystick.runs.child_runs import ChildCall
 from tallystick.runs.equal_calls import Origins
-from tallystick.runs.failed_calls import to_try_again
-from tallystick.runs.former_calls import Values, former_runs, has_classes
 from tallystick.runs.identity import (
     FIRST_RUN,
     NOTE,
@@ -53,6 +52,7 @@ from tallystick.runs.notes import OBJECT, Notes
 from tallystick.runs.pause import PauseGrants, PauseLeases
 from tallystick.runs.questions import Question, schema_of
 from tallystick.runs.replay import Replay
+from tallystick.runs.retries.failed_calls import to_try_again
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope

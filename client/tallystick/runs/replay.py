@@ -8,7 +8,7 @@ Each call of a run takes the path of `Replay.call`, whether it is a step, a ques
 4. Otherwise make the call, after checking that it repeats no stored effect. A step gets several attempts.
 5. Store the result, or the last attempt's error, before the code sees it.
 
-A stored failure holds while the code handles it. If an error ends the execution, `failed_calls.py` forgets some
+A stored failure holds while the code handles it. If an error ends the execution, `retries/` forgets some
 failures, so that a retry makes those calls again. A call that is cancelled or killed while its function runs stores no
 outcome, so the next execution makes it again. A result that is already on its way to the store survives a cancel.
 
@@ -36,21 +36,15 @@ from tallystick._model.log import Operation
 from tallystick.errors import TallystickError
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs import pitfalls
-from tallystick.runs.after_error import AfterError
 from tallystick.runs.call import Call
-from tallystick.runs.contestants import (
-    MadeCall,
-    contestants_around,
-    contestants_in,
-    record_effect,
-    record_new_call,
-)
-from tallystick.runs.divergence import Divergence
+from tallystick.runs.changes.divergence import Divergence
+from tallystick.runs.changes.former_calls import find_former, find_respelled
+from tallystick.runs.changes.lost_questions import call_with_answers
+from tallystick.runs.changes.newest_outcomes import NewestOutcomes
+from tallystick.runs.changes.outdated_decisions import OutdatedDecisions
+from tallystick.runs.changes.replaced_steps import ReplacedSteps
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
-from tallystick.runs.failed_calls import replayed_error, store_failure, to_try_again, warn_before_attempt
-from tallystick.runs.failures import cancels_of_task, is_own_cancel
-from tallystick.runs.former_calls import find_former, find_respelled
 from tallystick.runs.identity import (
     ASK,
     CHILD,
@@ -64,12 +58,18 @@ from tallystick.runs.identity import (
 )
 from tallystick.runs.lasting import marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
-from tallystick.runs.lost_questions import call_with_answers
-from tallystick.runs.newest_outcomes import NewestOutcomes
 from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEPT, KEYED, WAIT, Note, Notes
-from tallystick.runs.outdated_decisions import OutdatedDecisions
 from tallystick.runs.previews import error_line
-from tallystick.runs.replaced_steps import ReplacedSteps
+from tallystick.runs.races.contestants import (
+    MadeCall,
+    contestants_around,
+    contestants_in,
+    record_effect,
+    record_new_call,
+)
+from tallystick.runs.retries.after_error import AfterError
+from tallystick.runs.retries.failed_calls import replayed_error, store_failure, to_try_again, warn_before_attempt
+from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
@@ -77,7 +77,7 @@ from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction
 from tallystick.runs.stored_calls import StoredCalls
 
 if TYPE_CHECKING:
-    from tallystick.runs.permits import Permits
+    from tallystick.runs.limits.permits import Permits
     from tallystick.secrets.guard import Guard
 
 Invoke: TypeAlias = "Callable[[StepCall, Scope, Mapping[str, object]], Awaitable[JSON]]"

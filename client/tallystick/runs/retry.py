@@ -17,7 +17,7 @@ from tallystick.errors import TallystickError, Unavailable
 from tallystick.runs.http_errors import retry_after_s
 
 if TYPE_CHECKING:
-    from tallystick.runs.step_limit import StepLimit
+    from tallystick.runs.limits.step_limit import StepLimit
 
 ATTEMPTS: Final = 5
 """How often a failing step is tried in one call, unless `attempts` says otherwise."""

@@ -21,7 +21,7 @@ from tallystick.errors import Invalid
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
-from tallystick.runs.former_calls import Values
+from tallystick.runs.changes.former_calls import Values
 from tallystick.runs.identity import (
     IN_LOOP,
     STEP,
@@ -95,7 +95,7 @@ class Run:
         self._own_use = ""
         self._has_state = asyncio.Lock()
         if HAS_LIMITED_STEPS.is_set():
-            from tallystick.runs.spare_threads import spare_threads
+            from tallystick.runs.limits.spare_threads import spare_threads
 
             spare_threads(self.loop)
 
@@ -181,7 +181,7 @@ class Run:
             return self.replay.control.queueing(call, lock) if self.replay.control else lock
 
         if step.retry.limit or self.replay.permits:
-            from tallystick.runs.permits import permits_of
+            from tallystick.runs.limits.permits import permits_of
 
             if permits := permits_of(self):
                 return permits.state_turns.holding(call, hold, self._has_state)

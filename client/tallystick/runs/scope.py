@@ -26,12 +26,12 @@ from tallystick.runs import pitfalls
 from tallystick.runs.current import CURRENT as CURRENT
 from tallystick.runs.current import IN_ADAPTER
 from tallystick.runs.equal_calls import ITEM_CHARS, Counts, Wanted
-from tallystick.runs.failures import Failures
 from tallystick.runs.notes import DEFAULTS
+from tallystick.runs.retries.failures import Failures
 from tallystick.runs.shapes import made_defaults
 
 if TYPE_CHECKING:
-    from tallystick.runs.parents_place import ParentsPlace
+    from tallystick.runs.limits.parents_place import ParentsPlace
     from tallystick.runs.run import Run
     from tallystick.runs.step_clock import StepClock
     from tallystick.runs.stored_calls import StoredCall

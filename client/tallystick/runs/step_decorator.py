@@ -136,7 +136,7 @@ def step(
             raise Invalid("step decorates a function", metadata={"field": "function"})
         retry = RetryPolicy(retry_on=retry_on, backoff=backoff, timeout_s=timeout_s)
         if (limit, limit_key, limit_units) != (None, None, None):
-            from tallystick.runs.step_limit import StepLimit
+            from tallystick.runs.limits.step_limit import StepLimit
 
             retry = replace(retry, limit=StepLimit(cast("Limit", limit), limit_key, limit_units))
         return _wrap(

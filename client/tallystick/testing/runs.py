@@ -29,7 +29,7 @@ from tallystick.outbox.apply_operations import apply_operation
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
 from tallystick.runs.json_conversion import reader, sent_shape
-from tallystick.runs.limit_block import LimitBlock
+from tallystick.runs.limits.limit_block import LimitBlock
 from tallystick.runs.log import Change, Effect, StoredStep
 from tallystick.runs.questions import Question, check_answer, schema_of
 from tallystick.runs.replay import Replay

@@ -20,7 +20,7 @@ import orjson
 from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped
-from tallystick.runs.former_calls import Values
+from tallystick.runs.changes.former_calls import Values
 from tallystick.runs.json_conversion import Types, sent_shape
 
 TRACE: Final = "trace"

@@ -21,11 +21,11 @@ from typing import Any, Final, Protocol
 from tallystick._model.digests import digest_of
 from tallystick.errors import TallystickError
 from tallystick.runs.call import Call
-from tallystick.runs.failures import cancels_of_task
 from tallystick.runs.identity import CHILD
-from tallystick.runs.loose_ends import warn_of_skipped_cleanup
 from tallystick.runs.notes import CANCELLED, Note
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.races.loose_ends import warn_of_skipped_cleanup
+from tallystick.runs.retries.failures import cancels_of_task
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import POOL_TASK, PoolTask, end_of

@@ -20,10 +20,10 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
-from tallystick.runs.divergence import BUSY_OTHERS_S, OTHERS_S
+from tallystick.runs.changes.divergence import BUSY_OTHERS_S, OTHERS_S
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import LIMIT
-from tallystick.runs.limit_block import ADDED
+from tallystick.runs.limits.limit_block import ADDED
 from tallystick.runs.log import StoredStep
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.previews import with_stored_path

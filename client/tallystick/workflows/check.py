@@ -23,13 +23,13 @@ from tallystick._rpc.older_nodes import needs_upgrade, upgrade_needed
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
-from tallystick.runs.candidates import is_of_program, is_unmarked_effect
+from tallystick.runs.changes.candidates import is_of_program, is_unmarked_effect
+from tallystick.runs.changes.outdated_decisions import SKIPS_ANSWER
 from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP
-from tallystick.runs.limit_block import AROUND, entry_digest
+from tallystick.runs.limits.limit_block import AROUND, entry_digest
+from tallystick.runs.limits.permits import Permit
 from tallystick.runs.log import AgentLog, StoredStep
 from tallystick.runs.notes import ASKED, BEGUN
-from tallystick.runs.outdated_decisions import SKIPS_ANSWER
-from tallystick.runs.permits import Permit
 from tallystick.runs.scope import outside_runs
 from tallystick.runs.step_function import EFFECTS
 from tallystick.runs.stored_calls import StoredCall

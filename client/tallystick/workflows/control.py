@@ -13,11 +13,11 @@ from tallystick._model.json import JSON
 from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.runs.call import Call
-from tallystick.runs.candidates import is_of_program
-from tallystick.runs.contestants import contestants_of
+from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.identity import LIMIT, RECEIVE, SLEEP
 from tallystick.runs.previews import with_stored_path
-from tallystick.runs.races import FIRST
+from tallystick.runs.races.contestants import contestants_of
+from tallystick.runs.races.first import FIRST
 from tallystick.runs.retry import exit_as_error, mark_ordinary
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK
@@ -91,7 +91,7 @@ class WorkflowControl:
         if (call.label in _COUNTED or call.is_exclusive) and not call.caller.scope.inside:
             self._check_order(call)
         if not self._call_count and call.caller.scope.run.replay.has_blocks:
-            from tallystick.runs.permits import permits_of
+            from tallystick.runs.limits.permits import permits_of
 
             permits_of(call.caller.scope.run)  # The code may no longer have the block whose permit the run holds.
         self._call_count += call.label != LIMIT

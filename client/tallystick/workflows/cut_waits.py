@@ -16,10 +16,10 @@ from weakref import WeakKeyDictionary, WeakSet
 from tallystick._model.digests import digest_of
 from tallystick.errors import NotFound, TallystickError
 from tallystick.runs.call import Call
-from tallystick.runs.contestants import contestants_in
-from tallystick.runs.loose_ends import warn_of_unused_answer
 from tallystick.runs.notes import ASKED, BEGUN, WINNER, Note
 from tallystick.runs.questions import Questions
+from tallystick.runs.races.contestants import contestants_in
+from tallystick.runs.races.loose_ends import warn_of_unused_answer
 from tallystick.runs.run import Run
 from tallystick.runs.scope import Scope
 from tallystick.workflows.cancellation import Cancellation

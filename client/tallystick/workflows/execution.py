@@ -28,7 +28,6 @@ from tallystick.leases.watchdog import WORKFLOW
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
-from tallystick.runs.failed_calls import record_end
 from tallystick.runs.identity import NAMED_STEP, NOTE
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.log import AgentLog
@@ -37,6 +36,7 @@ from tallystick.runs.pitfalls import released_by_suspension, warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import Question
 from tallystick.runs.replay import Replay
+from tallystick.runs.retries.failed_calls import record_end
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run, recorded
 from tallystick.runs.scope import CURRENT, Scope
@@ -68,7 +68,7 @@ from tallystick.workflows.waits import Waits
 if TYPE_CHECKING:
     from tallystick._util.caller_thread import Submit
     from tallystick.runs.agent_step import Effect
-    from tallystick.runs.permits import Permits
+    from tallystick.runs.limits.permits import Permits
     from tallystick.workflows.decorator import Workflow
 
 WAITING_S: Final = 2.0

@@ -9,7 +9,7 @@ from typing import Any
 
 from tallystick._model.json import JSON
 from tallystick.errors import Refused
-from tallystick.runs.failures import Failure
+from tallystick.runs.retries.failures import Failure
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore
 

@@ -18,7 +18,7 @@ from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick._rpc.for_run import for_run
 from tallystick._util.must_await import must_await
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, TallystickError, Unavailable
-from tallystick.runs.former_calls import Values
+from tallystick.runs.changes.former_calls import Values
 from tallystick.runs.json_conversion import Types, sent_shape
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once

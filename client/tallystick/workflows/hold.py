@@ -19,14 +19,14 @@ from tallystick._model.question_names import id_of_hold
 from tallystick._model.shaped import without_shape
 from tallystick.errors import NotFound, TallystickError
 from tallystick.runs.call import Call
-from tallystick.runs.divergence import Decision
+from tallystick.runs.changes.divergence import Decision
+from tallystick.runs.changes.replaced_steps import ChangedStep
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import ASK, CHILD, LIMIT, STEP
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import HELD, Note
 from tallystick.runs.previews import preview_of
 from tallystick.runs.questions import Question, Questions
-from tallystick.runs.replaced_steps import ChangedStep
 from tallystick.runs.run import Run
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.v1 import workflow_pb2

@@ -17,10 +17,10 @@ from typing import Any, Final, cast
 from weakref import WeakSet
 
 from tallystick._inspection.stacks import is_from_signal_handler
-from tallystick.runs.contestants import contestants_around
+from tallystick.runs.changes.newest_outcomes import TaskNode
 from tallystick.runs.current import CURRENT
-from tallystick.runs.limit_block import AROUND
-from tallystick.runs.newest_outcomes import TaskNode
+from tallystick.runs.limits.limit_block import AROUND
+from tallystick.runs.races.contestants import contestants_around
 
 _hooked: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
 

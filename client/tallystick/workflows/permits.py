@@ -13,8 +13,8 @@ from tallystick._model.json import check_text, to_time
 from tallystick._model.limit import Limit, PermitInfo
 from tallystick._model.step_names import readable_name
 from tallystick.runs.call import Call
-from tallystick.runs.limit_block import BLOCK
-from tallystick.runs.permits import Look, Permit, Permits, listed
+from tallystick.runs.limits.limit_block import BLOCK
+from tallystick.runs.limits.permits import Look, Permit, Permits, listed
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
 from tallystick.v1 import permit_pb2 as pb

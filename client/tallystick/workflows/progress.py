@@ -20,10 +20,10 @@ from typing import Final
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
 from tallystick.runs.identity import ASK, LIMIT, RECEIVE, SLEEP, WAIT_FOR
-from tallystick.runs.limit_block import ADDED
-from tallystick.runs.loose_ends import warn_of_early_loss
-from tallystick.runs.lost_tasks import CLAIM_LABEL
+from tallystick.runs.limits.limit_block import ADDED
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, WINNER
+from tallystick.runs.races.loose_ends import warn_of_early_loss
+from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 

@@ -8,9 +8,9 @@ from typing import Any, Protocol
 
 from tallystick._model.json import JSON
 from tallystick.runs.dry_runs import is_dry_run
-from tallystick.runs.failed_calls import FALLBACK_WARNING, fallback_among
-from tallystick.runs.failures import EFFECT_AFTER, STEP_AFTER, Failure
 from tallystick.runs.notes import FAILURE, Note
+from tallystick.runs.retries.failed_calls import FALLBACK_WARNING, fallback_among
+from tallystick.runs.retries.failures import EFFECT_AFTER, STEP_AFTER, Failure
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Scope
 from tallystick.workflows.failed_children import FailedChildren

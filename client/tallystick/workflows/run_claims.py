@@ -22,9 +22,9 @@ from tallystick._model.log import Consistency, Operation
 from tallystick._model.root_names import check_root_name
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs.call import Call
-from tallystick.runs.contestants import contestants_in
-from tallystick.runs.lost_tasks import CLAIM_LABEL
 from tallystick.runs.notes import CLAIM, Note
+from tallystick.runs.races.contestants import contestants_in
+from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 from tallystick.workflows.claim_table import (
     NEVER,

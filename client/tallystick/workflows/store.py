@@ -25,11 +25,11 @@ from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Refused, Unavailable
 from tallystick.payloads.payloads import Payloads
-from tallystick.runs.failures import EFFECT_AFTER
 from tallystick.runs.identity import NOTE
 from tallystick.runs.large_results import LargeResults
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.questions import Questions
+from tallystick.runs.retries.failures import EFFECT_AFTER
 from tallystick.runs.retry import mark_final
 from tallystick.runs.stored_errors import rebuilt_error, stored_error_text
 from tallystick.runs.unsaved_turns import turn_warnings

@@ -18,11 +18,11 @@ from tallystick._model.digests import digest_of
 from tallystick.errors import Reason, StaleOwner, TallystickError, Unavailable, Undecided
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
-from tallystick.runs.contestants import Contestant, unbeaten_contestants
 from tallystick.runs.current import FRAMEWORK_LOOPS
-from tallystick.runs.limit_block import AROUND
+from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.notes import Notes
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.races.contestants import Contestant, unbeaten_contestants
 from tallystick.runs.retry import is_ordinary
 from tallystick.runs.scope import WAKE_ITERATIONS, Scope, outside_runs
 from tallystick.v1 import workflow_pb2

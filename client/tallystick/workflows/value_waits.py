@@ -17,10 +17,10 @@ from tallystick._model.log import Consistency
 from tallystick._model.value_digest import value_digest
 from tallystick._shared.calls import calls_of
 from tallystick.errors import Invalid, NotFound, Reason, Unavailable
-from tallystick.runs.contestants import contestants_in
 from tallystick.runs.identity import WAIT_FOR
 from tallystick.runs.notes import EXISTED
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.retry import mark_final, mark_ordinary
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.v1 import workflow_pb2 as pb

@@ -18,12 +18,12 @@ from tallystick._model.question_names import asked_key
 from tallystick.errors import Invalid, NotFound
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
-from tallystick.runs.contestants import Received, record_received, take_turn
+from tallystick.runs.changes.lost_questions import Asked
 from tallystick.runs.identity import ASK, LIMIT, NOTE, RECEIVE, SLEEP, WAIT_FOR, call_name
-from tallystick.runs.limit_block import AROUND
-from tallystick.runs.lost_questions import Asked
+from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.notes import ASKED, UNSEEN, WAIT
 from tallystick.runs.questions import Question, Questions, check_answer, id_in_use
+from tallystick.runs.races.contestants import Received, record_received, take_turn
 from tallystick.runs.retry import mark_final
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope

@@ -13,7 +13,7 @@ import pytest
 import tallystick
 import tallystick.sync
 import tallystick.testing
-from tallystick.runs import permits
+from tallystick.runs.limits import permits
 from tests.wait import WITHIN_S, until, until_sync
 
 pytestmark = pytest.mark.slow

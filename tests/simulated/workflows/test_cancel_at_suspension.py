@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick.runs.contestants import Contestant
+from tallystick.runs.races.contestants import Contestant
 from tallystick.runs.scope import WAKE_ITERATIONS
 from tallystick.workflows.cancellation import Cancellation
 from tests.simulated.workflows.harness import simulated

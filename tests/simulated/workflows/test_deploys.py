@@ -11,7 +11,7 @@ import pytest
 
 import tallystick
 from tallystick import Conflict, GiveUp, Invalid, ops
-from tallystick.runs import candidates
+from tallystick.runs.changes import candidates
 from tallystick.runs.identity import STEP_LABELS
 from tallystick.workflows.hold import HOLD_S
 from tests.simulated.workflows.harness import (

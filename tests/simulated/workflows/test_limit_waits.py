@@ -12,7 +12,7 @@ import pytest
 import tallystick
 from tallystick import Conflict, Limit, Reason
 from tallystick.integrations._loops import open_loop
-from tallystick.runs import permits
+from tallystick.runs.limits import permits
 from tallystick.runs.retry import RetryPolicy
 from tallystick.testing import eventually
 from tallystick.workflows import places

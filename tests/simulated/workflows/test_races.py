@@ -22,7 +22,7 @@ PROGRAM = {}
 def _replays_give_no_warning(caplog):
     warn_once.cache_clear()
     yield
-    loggers = ("tallystick.runs.pitfalls", "tallystick.runs.divergence", "asyncio")
+    loggers = ("tallystick.runs.pitfalls", "tallystick.runs.changes.divergence", "asyncio")
     assert [each.message for each in caplog.get_records("call") if each.name in loggers] == []
 
 

@@ -7,7 +7,7 @@ import pytest
 
 import tallystick
 from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
-from tallystick.runs import former_calls
+from tallystick.runs.changes import former_calls
 from tallystick.runs.identity import ONCE_PER, STEP_LABELS
 from tests.simulated.workflows.harness import has_status, simulated
 from tests.simulated.workflows.test_check_runs import checked, repeated, waiting

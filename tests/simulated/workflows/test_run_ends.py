@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 import tallystick
-from tallystick.runs import permits
+from tallystick.runs.limits import permits
 from tallystick.workflows import ending
 from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
 

@@ -15,13 +15,13 @@ from langchain_core.tracers.context import register_configure_hook
 from tallystick._model.limit import PERMIT_THREAD_S
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.runs.call import Call
-from tallystick.runs.limit_block import AROUND
-from tallystick.runs.permits import Permit, Permits, permits_of
+from tallystick.runs.limits.limit_block import AROUND
+from tallystick.runs.limits.permits import Permit, Permits, permits_of
+from tallystick.runs.limits.spare_threads import MODEL_JOBS
+from tallystick.runs.limits.step_limit import StepLimit
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.run import Run
 from tallystick.runs.scope import Caller, Scope, outside_runs
-from tallystick.runs.spare_threads import MODEL_JOBS
-from tallystick.runs.step_limit import StepLimit
 
 _LOOK_AGAIN_S: Final = 0.05
 _LIMITING: Final[ContextVar[GraphPermits | None]] = ContextVar("tallystick_graph_permits", default=None)

@@ -55,7 +55,7 @@ from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
-from tallystick.runs.limit_block import AROUND
+from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy

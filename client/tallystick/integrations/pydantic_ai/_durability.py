@@ -63,9 +63,9 @@ from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._streams import counted_if_cut, metered
 from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn, Outcome
 from tallystick.integrations.pydantic_ai._unsaved import note_finished
-from tallystick.runs.contestants import contestants_in
 from tallystick.runs.current import CURRENT
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.retry import mark_final
 from tallystick.workflows.current_run import current_run
 from tallystick.workflows.execution import Execution, execution_of

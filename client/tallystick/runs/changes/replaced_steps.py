@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.candidates import is_of_program
+from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.identity import ASK, stored_label
 from tallystick.runs.notes import FAILURE, KEPT, REPLACED
 from tallystick.runs.scope import Scope

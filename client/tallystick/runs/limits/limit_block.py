@@ -27,7 +27,7 @@ from tallystick.runs.scope import CURRENT, Caller, outside_runs
 from tallystick.runs.threads import POOL_TASK
 
 if TYPE_CHECKING:
-    from tallystick.runs.permits import Permit
+    from tallystick.runs.limits.permits import Permit
 
 AROUND: Final[ContextVar[tuple[Permit, ...]]] = ContextVar("tallystick_permits", default=())
 """The permits of the steps, tools and blocks around the running code, the outermost first."""
@@ -97,7 +97,7 @@ class LimitBlock:
             AROUND.set((*self._permit.around, self._permit))
 
     async def _enter(self, caller: Caller) -> JSON:
-        from tallystick.runs.permits import Permit, permits_of
+        from tallystick.runs.limits.permits import Permit, permits_of
 
         self._run.check_running()
         if self._was_entered:

@@ -12,9 +12,9 @@ from tallystick._model.json import JSON
 from tallystick.errors import TallystickError
 from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
-from tallystick.runs.failures import EFFECT_AFTER, FALLBACK_IN, Failure
 from tallystick.runs.identity import CHILD, function_in
 from tallystick.runs.notes import FAILURE, WAIT, Note
+from tallystick.runs.retries.failures import EFFECT_AFTER, FALLBACK_IN, Failure
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_errors import rebuilt_error, stored_error

@@ -15,12 +15,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.candidates import OF_ADAPTERS, is_of_program, is_unmarked_effect
-from tallystick.runs.divergence import Decision
+from tallystick.runs.changes.candidates import OF_ADAPTERS, is_of_program, is_unmarked_effect
+from tallystick.runs.changes.divergence import Decision
+from tallystick.runs.changes.lost_questions import SkippedQuestions
+from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement
 from tallystick.runs.identity import ASK, RECEIVE, WAIT_FOR, function_in, stored_label
-from tallystick.runs.lost_questions import SkippedQuestions
 from tallystick.runs.notes import DIVERGED, REPLACED
-from tallystick.runs.replaced_steps import ChangedStep, Replacement
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 

@@ -17,6 +17,7 @@ from typing import Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
+from tallystick.runs.changes.mix_ups import MixUps
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import (
     ASK,
@@ -33,7 +34,6 @@ from tallystick.runs.identity import (
     once_values,
 )
 from tallystick.runs.log import RunLog
-from tallystick.runs.mix_ups import MixUps
 from tallystick.runs.notes import CHILD_BEGUN, DIVERGED, KEPT, PASSED, Notes
 from tallystick.runs.scope import Caller, Scope
 from tallystick.runs.step_function import EFFECTS

@@ -12,11 +12,11 @@ from typing import Any, Final, TypeAlias, cast
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
-from tallystick.runs.contestants import Contestant, contestants_around, contestants_in
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_questions import call_key
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.notes import WINNER
+from tallystick.runs.races.contestants import Contestant, contestants_around, contestants_in
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 

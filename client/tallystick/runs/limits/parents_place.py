@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from tallystick.runs.permits import Permit
+    from tallystick.runs.limits.permits import Permit
 
 
 class ParentsPlace:

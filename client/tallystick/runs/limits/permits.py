@@ -29,14 +29,14 @@ from tallystick._util.caller_thread import CALLER_ERROR
 from tallystick._util.shield import shield
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError, Unavailable, Undecided
 from tallystick.runs.current import note_own_count
-from tallystick.runs.limit_block import AROUND, BLOCK
+from tallystick.runs.limits.limit_block import AROUND, BLOCK
+from tallystick.runs.limits.parents_place import ParentsPlace
+from tallystick.runs.limits.spare_threads import spare_threads
+from tallystick.runs.limits.state_turns import MustGiveWayError, StateTurns
 from tallystick.runs.log import AgentLog
-from tallystick.runs.parents_place import ParentsPlace
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import refused_by_older_nodes
 from tallystick.runs.scope import INLINE_CALL, Scope, outside_runs
-from tallystick.runs.spare_threads import spare_threads
-from tallystick.runs.state_turns import MustGiveWayError, StateTurns
 from tallystick.runs.threads import end_of
 from tallystick.v1 import permit_pb2 as pb
 

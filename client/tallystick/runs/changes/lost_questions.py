@@ -10,7 +10,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.question_names import asked_key, is_id_of_call
 from tallystick.errors import Invalid, NotFound
-from tallystick.runs.candidates import APPROVAL, is_of_program
+from tallystick.runs.changes.candidates import APPROVAL, is_of_program
 from tallystick.runs.identity import ASK, ONCE, call_name, function_in
 from tallystick.runs.notes import ASKED, Note, Notes
 from tallystick.runs.questions import is_asked_by_tallystick

@@ -18,7 +18,8 @@ from weakref import WeakKeyDictionary
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.call import Call
-from tallystick.runs.candidates import ADDRESSED, CANDIDATES, Candidates, repeat_key
+from tallystick.runs.changes.candidates import ADDRESSED, CANDIDATES, Candidates, repeat_key
+from tallystick.runs.changes.mix_ups import MixUps
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import (
@@ -32,9 +33,8 @@ from tallystick.runs.identity import (
     stored_label,
 )
 from tallystick.runs.log import RunLog, returning
-from tallystick.runs.lost_tasks import LostTasks
-from tallystick.runs.mix_ups import MixUps
 from tallystick.runs.notes import DIVERGED, KEPT, PASSED, Note, Notes
+from tallystick.runs.retries.lost_tasks import LostTasks
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 from tallystick.runs.threads import POOL_TASK

@@ -18,8 +18,8 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, cast
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.candidates import OF_ADAPTERS
-from tallystick.runs.divergence import Decision
+from tallystick.runs.changes.candidates import OF_ADAPTERS
+from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.identity import LIMIT, SLEEP, call_name, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
 from tallystick.runs.scope import outside_runs

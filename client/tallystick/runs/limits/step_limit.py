@@ -47,7 +47,7 @@ class StepLimit:
         self, attempt: AbstractAsyncContextManager[None], call: Call, arguments: Mapping[str, object]
     ) -> AsyncGenerator[None]:
         """Take a permit, and then enter the block of an attempt."""
-        from tallystick.runs.permits import Permit, permits_of
+        from tallystick.runs.limits.permits import Permit, permits_of
 
         with call.caller.scope.entered():  # The functions may use `current_run`.
             key, units = self.key_and_units(arguments)

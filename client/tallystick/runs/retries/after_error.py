@@ -20,10 +20,10 @@ from typing import Final, NamedTuple
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
-from tallystick.runs.divergence import NOT_CALLED
+from tallystick.runs.changes.divergence import NOT_CALLED
 from tallystick.runs.identity import SLEEP, call_digest, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
-from tallystick.runs.skipped_work import READS, SkippedWork, id_of, is_only_counted
+from tallystick.runs.retries.skipped_work import READS, SkippedWork, id_of, is_only_counted
 
 _NOW_WITHOUT_KEY: Final = call_digest("agent.now", "", "")
 """It is never made again, since a new time would change the arguments of every cleanup that takes it."""

@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple
 
 from tallystick._util.task_cancels import cancels_of
 from tallystick.runs.dry_runs import is_dry_run
-from tallystick.runs.loose_ends import LooseEnds
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.races.loose_ends import LooseEnds
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 

@@ -14,11 +14,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from tallystick.errors import Invalid
-from tallystick.runs.limit_block import AROUND
+from tallystick.runs.limits.limit_block import AROUND
 
 if TYPE_CHECKING:
     from tallystick.runs.call import Call
-    from tallystick.runs.permits import Look, Permit
+    from tallystick.runs.limits.permits import Look, Permit
 
 _Hold: TypeAlias = Callable[[asyncio.Lock], AbstractAsyncContextManager[None]]
 

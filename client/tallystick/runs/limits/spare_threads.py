@@ -11,7 +11,7 @@ from typing import Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
 from tallystick.runs.current import CURRENT
-from tallystick.runs.limit_block import AROUND
+from tallystick.runs.limits.limit_block import AROUND
 
 MODEL_JOBS: Final[ContextVar[set[Future[object]] | None]] = ContextVar("tallystick_model_jobs", default=None)
 """The `jobs` of the permit for the last model call of a graph. Its code has no scope, so `AROUND` lacks that permit."""

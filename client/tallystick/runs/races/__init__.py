@@ -1,0 +1,1 @@
+"""Races between coroutines, which have the same winner in every execution of a run. Begin with `first.py`."""
