@@ -1,6 +1,7 @@
 """What a deploy does to the approvals and questions of a turn."""
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -41,6 +42,29 @@ def suggested_call(held):
 
 class DeployedQuestions:
     """Further tests for `LoopChecks`, whose `say` also takes the agent's name."""
+
+    def test_a_question_that_has_timed_out_ends_with_its_tool(self, monkeypatch):
+        monkeypatch.setitem(SCRIPTS, "return", [[("pay", 1)], [("pay", 2)]])
+
+        async def pay(amount: int) -> str:
+            """Pay an amount."""
+            with suppress(TimeoutError):
+                await tallystick.current_run().agent.ask(amount, timeout_s=10 if amount == 1 else None)
+            return "done"
+
+        async def scenario(_cluster, client):
+            deploy(partial(self.say, "return", pay=pay))
+            async with client.worker(replayed):
+                run = await client.agent("ann").start(replayed)
+                second = await anext(each async for each in client.questions(follow=True) if each.value == 2)
+                assert [each async for each in client.questions()] == [second]
+                await has_status(run, "waiting")
+                await client.answer(second, value=True)
+                await client.agent("ann").send("go on")
+                await run.result(timeout_s=60)
+            assert not (await run.info()).warnings
+
+        simulate(scenario)
 
     def test_a_turn_that_follows_a_changed_step_gets_its_cancel_without_delay(self):
         SCRIPTS["return"] = SCRIPTS["return another"] = [[("refund", 5)]]

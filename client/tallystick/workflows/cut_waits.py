@@ -2,6 +2,7 @@
 
 asyncio's cancel reaches neither a thread nor a stored question. So the waits of a plain tool raise `Cancelled`, and the
 unanswered questions are withdrawn before the run's next new call. If a retry makes the call again, it asks again.
+The questions that a tool leaves open when it returns, as after their timeouts, are withdrawn too.
 """
 
 from __future__ import annotations
@@ -51,9 +52,17 @@ class CutWaits:
         except (Exception, asyncio.CancelledError) as error:
             is_cut = not isinstance(error, TimeoutError)  # A question stays open after its own timeout.
             raise
+        else:
+            self.close_questions(scope)
         finally:
             if self.end_waits(scope, is_cut=is_cut):
                 self._leave_questions(scope, is_cut=is_cut)
+
+    def close_questions(self, scope: Scope) -> None:
+        """Give up the unanswered questions of a tool or task that has returned, since nothing would read an answer."""
+        for question_id, note in [] if self._suspension.over.done() else list(self._questions.items()):
+            if scope.id in note.value["steps"] and not self._replay.has_result(note.value.get("asked_by", "")):
+                self._note(question_id, is_cut=True)
 
     def end_waits(self, scope: Scope, *, is_cut: bool) -> bool:
         """End the waits of the threads in a scope. Return False if the run's cancel or suspension sees to that."""

@@ -1,6 +1,7 @@
 """`run_graph` with time limits, long pauses and a worker that stops, in virtual time."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from langchain_core.tools import tool
@@ -103,3 +104,21 @@ def test_a_stopping_worker_finishes_its_task_and_begins_no_other(caplog):
     deploy(sequence(work, work, work))
     simulate(scenario)
     assert not [each for each in caplog.records if each.levelname == "ERROR"]
+
+
+def test_a_question_that_has_timed_out_ends_with_its_node():
+    async def ask(text, timeout_s):
+        with suppress(TimeoutError):
+            await tallystick.current_run().agent.ask(text, timeout_s=timeout_s)
+
+    async def scenario(_cluster, client):
+        async with client.worker(job):
+            run = await client.agent("ann").start(job)
+            second = await anext(each async for each in client.questions(follow=True) if each.value == "second")
+            assert [each async for each in client.questions()] == [second]
+            await has_status(run, "waiting")
+            await client.answer(second, value=True)
+            await run.result(timeout_s=60)
+
+    deploy(sequence(lambda: ask("first", 10), lambda: ask("second", None)))
+    simulate(scenario)

@@ -692,6 +692,7 @@ class GraphTasks(BaseCallbackHandler):
                     keep_worker(self._root.scope)
             if isinstance(error, ParentCommand | None):
                 self.answers.check_end(scope, part.label)
+                self._execution.waits.cuts.close_questions(scope)
                 self._execution.waits.check_has_permit(scope, part.label)
                 for ns in sorted(part.failed_subgraphs):
                     self._unsaved(self._outermost(part).task).abandon(ns)
