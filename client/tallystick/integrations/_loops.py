@@ -29,7 +29,7 @@ from pydantic import BaseModel
 
 from tallystick._blocking.portal import BorrowedPortal
 from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON
+from tallystick._model.json import JSON, encode
 from tallystick._model.limit import Limit
 from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, Refused
 from tallystick.integrations._late_results import OpenCall, call_blocking, collect_outcomes
@@ -492,7 +492,7 @@ class Loop:
         """
 
         async def ask() -> object:
-            return await cast("Any", _scope().run.given_agent).ask({"tool": tool, "arguments": shown})
+            return await cast("Any", _scope().run.given_agent).ask({"tool": tool, "arguments": _storable(shown)})
 
         was_asked, name = self.has_begun(f"approval/{tool}", place), self._first_name(f"tool/{tool}", place)
         made = None if was_asked else self._stored(f"tool/{tool}", place)
@@ -536,6 +536,15 @@ class Loop:
 def model_output_digest(value: object) -> str:
     """Return a digest of what a model has sent, or "" for None. `digest_of` would refuse some, such as huge numbers."""
     return "" if value is None else digest_of(json.dumps(value, sort_keys=True, default=str))
+
+
+def _storable(arguments: JSON) -> JSON:
+    """Return a tool's arguments, or their JSON text if the store would refuse them, as it does a 20-digit number."""
+    try:
+        encode(arguments)
+    except Invalid:
+        return json.dumps(arguments, default=repr)
+    return arguments
 
 
 def _approval_key(name: str, arguments: JSON) -> str:

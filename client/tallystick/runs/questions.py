@@ -108,8 +108,9 @@ class Question:
         `HumanInTheLoopMiddleware` the option `interrupt_mode="per_call"`. To allow any mix of several tools, test that
         the set is a subset of them and isn't empty.
 
-        The set is empty for other questions, and for those that are encrypted or too large to show. So name the tools
-        that someone may approve, rather than those that she may not.
+        If the arguments in an approval of `run_graph` are too large to show, its value has only the names, and the
+        start of the request under "shortened". The set is empty for such approvals outside `run_graph`, for encrypted
+        ones, and for other questions. So name the tools that someone may approve, rather than those that she may not.
 
         Example:
             Policy(..., answer=lambda request, question: question.tools == {"change_address"})

@@ -15,15 +15,18 @@ pytestmark = pytest.mark.slow
 
 
 class CallingBoth(Model):
+    remark: str
+
     async def parts(self, _messages):
         for name in ("pay", "refund"):
-            yield SimpleNamespace(id=name, name=name, arguments={"amount": 1})
+            yield SimpleNamespace(id=name, name=name, arguments={"amount": 1, "remark": self.remark})
 
 
 @pytest.mark.parametrize(
     ("mode", "tools"), [({}, [["pay", "refund"]]), ({"interrupt_mode": "per_call"}, [["pay"], ["refund"]])]
 )
-def test_questions_name_their_tools_and_offer_true_and_false(mode, tools):
+@pytest.mark.parametrize("size", [1, 200_000])
+def test_questions_name_their_tools_and_offer_true_and_false(mode, tools, size):
     if mode.keys() - inspect.signature(middleware.HumanInTheLoopMiddleware).parameters.keys():
         pytest.skip("this version of LangChain has only one mode")
 
@@ -32,9 +35,10 @@ def test_questions_name_their_tools_and_offer_true_and_false(mode, tools):
             await has_status(await client.agent("ann").start(chat, "hi"), "waiting")
         questions = [each async for each in client.questions()]
         assert sorted(sorted(each.tools) for each in questions) == tools
+        assert {"shortened" in each.value for each in questions} == {size > 1}
         with pytest.raises(tallystick.Invalid, match="You can answer true or false"):
             await client.answer(questions[0], "no")
 
     asking = middleware.HumanInTheLoopMiddleware({"pay": True, "refund": True}, **mode)
-    deploy(agents.create_agent(CallingBoth(), [pay, refund], middleware=[asking]))
+    deploy(agents.create_agent(CallingBoth(remark="x" * size), [pay, refund], middleware=[asking]))
     simulate(scenario)

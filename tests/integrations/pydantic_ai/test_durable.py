@@ -575,3 +575,10 @@ async def test_a_blocking_tool_that_outlasts_a_deadline_leaves_a_warning(endpoin
 
 async def test_a_blocking_tool_that_outlasts_a_cancel_keeps_its_result(endpoints, namespace):
     await check_late_result(endpoints, namespace, paying, TestScenario().conversation)
+
+
+def test_an_approval_shows_a_very_large_integer_exactly(monkeypatch):
+    monkeypatch.setitem(scenario.SCRIPTS, "huge", [[("refund", 2**70 + 1)]])
+    execute(lambda _: answer(bot(), "huge"), [True])
+    assert str(2**70 + 1) in str(PROGRAM["question"])
+    assert list(world.bank.values()) == [-(2**70 + 1)]

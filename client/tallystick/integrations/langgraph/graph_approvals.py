@@ -6,7 +6,6 @@ The middleware's own node only asks, so a check can run it. Any other node could
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -21,7 +20,7 @@ from langgraph.types import StateSnapshot
 from tallystick.integrations._missed_answers import lost_answer_error
 from tallystick.integrations.langgraph.graph_checks import AFTER_MODEL, checks_text
 from tallystick.integrations.langgraph.graph_shape import Shape, due_nodes, guards_before, shape_of
-from tallystick.integrations.langgraph.interrupts import tools_in
+from tallystick.integrations.langgraph.interrupts import is_asked_per_call, tools_in
 
 _NODE: Final = "HumanInTheLoopMiddleware.after_model"
 
@@ -122,8 +121,3 @@ def _calls_of_open_tools(state: StateSnapshot) -> Counter[str]:
 
 def _has_node(shape: Shape, ending: str) -> bool:
     return any(name.endswith(ending) or _has_node(each["inner"], ending) for name, each in shape.items())
-
-
-def is_asked_per_call(value: object) -> bool:
-    """Return whether an interrupt is for a single call. The middleware then asks in the node of the tools."""
-    return isinstance(value, Mapping) and value.get("type") == "tool_approval"

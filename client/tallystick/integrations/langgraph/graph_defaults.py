@@ -17,8 +17,7 @@ from pydantic import BaseModel
 from tallystick.errors import Invalid
 from tallystick.integrations._loop_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations._made_defaults import check_defaults
-from tallystick.integrations.langgraph.graph_approvals import is_asked_per_call
-from tallystick.integrations.langgraph.interrupts import tools_in
+from tallystick.integrations.langgraph.interrupts import calls_in, is_asked_per_call
 from tallystick.runs.questions import Question, check_answer
 from tallystick.runs.scope import Scope
 
@@ -47,7 +46,7 @@ class GraphDefaults(BaseCallbackHandler):
 
     def present(self, ns: str, request: object) -> ToolSchemas:
         """Return the schemas of the tools that the value of an interrupt asks about."""
-        paths = [_path(ns, call["name"]) for call in _calls_in(request)]
+        paths = [_path(ns, call["name"]) for call in calls_in(request)]
         return {path: schema_text(self._schema(path)) for path in paths}
 
     def add_to(self, answer: Any, ns: str, request: object, question: Question) -> object:
@@ -57,7 +56,7 @@ class GraphDefaults(BaseCallbackHandler):
             Invalid: a tool no longer takes one of the approved arguments.
         """
         is_single = is_asked_per_call(request)
-        for at, asked in enumerate(_calls_in(request)):
+        for at, asked in enumerate(calls_in(request)):
             # The interrupt of a custom node may take other answers than the middleware does.
             with suppress(LookupError, TypeError):
                 decisions = [answer] if is_single else list(answer["decisions"])
@@ -94,12 +93,6 @@ class GraphDefaults(BaseCallbackHandler):
                 schema = schema.model_json_schema() if issubclass(schema, BaseModel) else schema.schema()
             return dict(schema)
         return {}
-
-
-def _calls_in(request: Any) -> list[Any]:
-    if is_asked_per_call(request):
-        return [request] if "name" in request else []
-    return list(request["action_requests"]) if tools_in(request) else []
 
 
 def _path(ns: str, tool: str) -> str:

@@ -643,7 +643,7 @@ class _Turn:
                     task=task,
                     count=count,
                     is_in_step=id_ in tasks.interrupted_steps,
-                    value=question.value,
+                    value=interrupts.with_names_of_tools(question, raised.value),
                     schema=interrupts.schema_with_yes_and_no(question),
                     tools=interrupts.tools_in(raised.value),
                     tool_schemas=self._defaults.present(self._ns_of(id_), raised.value),

@@ -122,6 +122,16 @@ def _shown(value: object) -> JSON:
     return repr(value)[:_SHOWN_CHARS]
 
 
+def with_names_of_tools(question: Question, value: object) -> JSON:
+    """Return the value of a question. If that is only the start of an approval, add the tools, which policies need."""
+    if isinstance(question.value, str) and question.value != HIDDEN and (calls := calls_in(value)):
+        names: list[dict[str, JSON]] = [{"name": str(each["name"])} for each in calls]
+        if is_asked_per_call(value):
+            return {"type": "tool_approval", **names[0], "shortened": question.value}
+        return {"action_requests": [*names], "shortened": question.value}
+    return question.value
+
+
 def _shown_object(other: object) -> object:
     """`copy_threads` hands over objects unopened."""
     return unpack_plain(ormsgpack.packb(other)) if isinstance(other, ormsgpack.Ext) else type(other).__name__
@@ -268,6 +278,18 @@ async def _end(client: Client, place: Place, question_ids: Iterable[str]) -> Non
     async with client.transaction() as team:
         for question_id in question_ids:
             team.agent(question_log(place.graph_agent, question_id)).delete(missing_ok=True)
+
+
+def is_asked_per_call(value: object) -> bool:
+    """Return whether an interrupt is for a single call. The middleware then asks in the node of the tools."""
+    return isinstance(value, Mapping) and value.get("type") == "tool_approval"
+
+
+def calls_in(value: Any) -> list[Any]:
+    """Return the tool calls that the value of an interrupt asks about, in either mode of the middleware."""
+    if is_asked_per_call(value):
+        return [value] if "name" in value else []
+    return list(value["action_requests"]) if tools_in(value) else []
 
 
 def tools_in(value: Any) -> list[str]:
