@@ -21,6 +21,17 @@ async def with_subagent(agent):
     await agent.sleep(5)
 
 
+def warnings_of(body, budget):
+    async def scenario(_cluster, client):
+        async with client.worker(with_subagent):
+            run = await client.agent("a").start(with_subagent.with_options(budget=budget))
+            await run.result(timeout_s=200)
+            return (await run.info()).warnings
+
+    _PROGRAM["body"] = body
+    return simulate(scenario)
+
+
 @tallystick.step
 async def report_cost():
     tallystick.usage(dollars=1)
@@ -96,15 +107,8 @@ class UncountedCalls:
             await work()
             finished.append(amount)
 
-        async def scenario(_cluster, client):
-            async with client.worker(with_subagent):
-                run = await client.agent("a").start(with_subagent.with_options(budget=budget))
-                await run.result(timeout_s=200)
-                return (await run.info()).warnings
-
         finished, call = [], call_foreign_tool if inner == self.framework else self.call_tool
-        _PROGRAM["body"] = partial(call, "twice", pay, price=lambda *_: 1, model_calls=model_calls)
-        warnings = simulate(scenario)
+        warnings = warnings_of(partial(call, "twice", pay, price=lambda *_: 1, model_calls=model_calls), budget)
         assert len(finished) == 2
         return warnings
 

@@ -1,4 +1,4 @@
-"""Warns if a tool or a graph runs an agent without its adapter, so that a budget or a limit misses its model calls.
+"""Warns if a tool, hook or graph runs an agent without its adapter, so that a budget or limit misses its model calls.
 
 Each framework that the program has imported is watched through a public hook, and only under such a budget or limit.
 OpenAI's SDK reports nothing while its tracing is off, and Pydantic AI shows only the first agent that starts.

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from langchain_core.caches import InMemoryCache
 from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
@@ -11,7 +12,7 @@ from langchain_core.tools import tool
 import tallystick
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import simulate
-from tests.integrations.langgraph.test_run_graph import Model, deploy, deployed, sequence
+from tests.integrations.langgraph.test_run_graph import Model, deploy, deployed, job, outcome, sequence
 from tests.simulated.workflows.harness import has_status, killed_afterwards
 
 pytestmark = pytest.mark.slow
@@ -144,3 +145,15 @@ def test_a_check_asks_for_no_price_if_a_graph_calls_no_model(figures):
 
     deploy(sequence(node))
     simulate(scenario)
+
+
+def test_a_reply_from_the_cache_of_langchain_costs_nothing():
+    model = Model(cache=InMemoryCache())
+
+    async def ask():
+        return (await model.ainvoke("hi")).content
+
+    deploy(sequence(ask, ask, ask), price=lambda *_: 1)
+    ended = outcome(job)
+
+    assert (ended.result, ended.usage["dollars"]) == (["done: hi"] * 3, 1)

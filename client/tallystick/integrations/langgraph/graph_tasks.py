@@ -470,7 +470,8 @@ class GraphTasks(BaseCallbackHandler):
             used = getattr(message, "usage_metadata", None) or {}
             try:
                 with part.scope.entered():
-                    self._options.report(part.model, used.get("input_tokens", 0), used.get("output_tokens", 0))
+                    if used.get("total_cost") != 0:  # That is how LangChain marks a reply from its cache.
+                        self._options.report(part.model, used.get("input_tokens", 0), used.get("output_tokens", 0))
             except Invalid as refusal:
                 self._parts.get(part.ns, part).refusal = refusal
                 self._end(run_id, refusal)

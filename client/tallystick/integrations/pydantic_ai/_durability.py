@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -51,6 +51,7 @@ from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions
 from tallystick.integrations._made_defaults import check_unknown_defaults, with_first_defaults
 from tallystick.integrations._ported_loops import check_own_reply
 from tallystick.integrations._reply_text import ReplyText
+from tallystick.integrations._uncounted_calls import watching_calls
 from tallystick.integrations.pydantic_ai._checks import (
     has_model_hooks,
     has_output_checks,
@@ -60,9 +61,9 @@ from tallystick.integrations.pydantic_ai._checks import (
 from tallystick.integrations.pydantic_ai._cut_turns import has_cuts, last_cut
 from tallystick.integrations.pydantic_ai._inserted_turns import note_turn
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
-from tallystick.integrations.pydantic_ai._streams import counted_if_cut, metered
 from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn, Outcome
 from tallystick.integrations.pydantic_ai._unsaved import note_finished
+from tallystick.integrations.pydantic_ai._unused_replies import count_rejected, counted_if_cut, metered
 from tallystick.runs.current import CURRENT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_in
@@ -119,6 +120,10 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
 
     If a turn is cut off, a reply that hooks or validators have yet to pass is withdrawn from the output and isn't
     saved. Any `Hooks` object counts as such a check. An answer from an output tool isn't in the output, so `emit` it.
+
+    The run's usage includes the replies that a `FallbackModel` rejects. All its models share one permit of a limit, so
+    prefer the capability `ModelFallback` under a rate. An agent in a tool, a hook or a validator needs its own
+    `TallystickDurability`. Report the cost of a direct request, as with `model_request`, by `tallystick.usage`.
 
     Example:
         bot = Agent(model, name="support", capabilities=[TallystickDurability()])
@@ -271,9 +276,14 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             return result
 
     async def wrap_node_run(self, ctx: RunContext[Any], *, node: Any, handler: Any) -> Any:
+        watching: AbstractContextManager[None] = nullcontext()
         if running := _RUNNING.get():
             running.has_wrapped_node = True
-        after = await super().wrap_node_run(ctx, node=node, handler=handler)
+            if running.loop.scope and not Agent.is_user_prompt_node(node):  # That node would report the agent itself.
+                caller = f"a hook or validator of agent {self.name!r}"
+                watching = watching_calls(running.loop.scope, caller, has_limit=False)
+        with watching:
+            after = await super().wrap_node_run(ctx, node=node, handler=handler)
         if running and running.is_run_stream and Agent.is_end_node(after):  # The caller gets the messages early.
             restore_stamps(running.loop, -1, ctx.messages[-1:], "timestamp")
         return after
@@ -423,9 +433,11 @@ class _Step:
                 if retry.retry_on is None and durable.is_non_retryable(error):
                     mark_final(error)
                 if isinstance(error, FallbackExceptionGroup):
+                    count_rejected(error.attempts, options)
                     error.attempts = ()  # They can't be stored, and the agent would read them in a replay.
                 raise
             if isinstance(reply := getattr(result, "response", result), ModelResponse):
+                count_rejected(reply.failed_attempts or (), options)
                 options.report(reply.model_name or "", reply.usage.input_tokens, reply.usage.output_tokens)
                 if isinstance(kind, durable.ModelRequestId):
                     _keep_if_final(reply)

@@ -1,12 +1,13 @@
-"""Read the usage of a stream that doesn't finish. Neither its events nor its error give access to that."""
+"""Count the replies that an agent never gets: streams that don't finish, and those that a `FallbackModel` rejects."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
+from pydantic_ai.messages import ModelRequestAttempt
 from pydantic_ai.models import Model, StreamedResponse
 from pydantic_ai.models.wrapper import WrapperModel
 
@@ -24,12 +25,21 @@ def counted_if_cut(model: str, options: LoopOptions) -> Iterator[None]:
         yield
 
 
+def count_rejected(attempts: Iterable[ModelRequestAttempt], options: LoopOptions) -> None:
+    """Add the earlier attempts of a request to the usage of its step, each at the price of its own model."""
+    for each in attempts:
+        if each.usage and (each.outcome == "rejected" or each.usage.input_tokens):
+            options.report(each.model_name, each.usage.input_tokens, each.usage.output_tokens)
+
+
 def metered(model: Model) -> Model | None:
     """Return a wrapper that reports to the block of `counted_if_cut` around the caller, or None outside one."""
     return _MeteredModel(model, used) if (used := _USED.get()) else None
 
 
 class _MeteredModel(WrapperModel):
+    """Reads the usage of a stream. Neither its events nor its error give access to that."""
+
     def __init__(self, wrapped: Model, used: PartialUsage) -> None:
         super().__init__(wrapped)
         self._used = used
