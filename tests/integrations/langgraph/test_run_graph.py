@@ -128,7 +128,8 @@ def outcome(workflow, *args, answers=()):
             for each in answers:
                 await answer_next(client, run, each)
             result, info = await run.result(), await run.info()
-            return SimpleNamespace(result=result, usage=info.usage, output=await shown_output(run))
+            output = await shown_output(run)
+            return SimpleNamespace(result=result, usage=info.usage, warnings=info.warnings, output=output)
 
     return simulate(scenario)
 

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import pytest
 from langchain_core.tools import tool
+from langgraph.types import interrupt
 
 import tallystick
 from tests.integrations.durable_scenario import simulate, world
@@ -122,3 +123,14 @@ def test_a_question_that_has_timed_out_ends_with_its_node():
 
     deploy(sequence(lambda: ask("first", 10), lambda: ask("second", None)))
     simulate(scenario)
+
+
+@pytest.mark.parametrize(("answer", "warns"), [("No", True), (False, False), ("Norway", False)])
+def test_a_run_warns_if_a_no_reaches_an_interrupt_as_a_text(answer, warns):
+    async def ask():
+        return interrupt("Pay?")
+
+    deploy(sequence(ask))
+    ended = outcome(job, answers=[answer])
+
+    assert (ended.result, ["takes for a yes" in each for each in ended.warnings]) == ([answer], [True] * warns)

@@ -104,6 +104,10 @@ _ENDS_STORED_TURN: Final = (
     ". If the stored turn is unfinished and has the same thread, it can't continue after that, so give an inserted "
     "graph a key instead"
 )
+_NO_AS_TEXT: Final = (
+    "an interrupt has got a no as a text, which `if interrupt(...)` takes for a yes. That is fine if its node compares "
+    "the text. Otherwise, check what the node has done. With a response_schema, an interrupt refuses such answers"
+)
 _TIMES_ASKED: Final = 3
 _RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
 """The counts for `run_limit` in LangChain's middleware. LangGraph would forget them at each retry or question."""
@@ -413,6 +417,9 @@ class _Turn:
         return await (call(only_asks=True, on_outcome=partial(self._note_answer, asked)) if asked else call())
 
     def _note_answer(self, asked: _Asked, answer: object) -> None:
+        is_untyped = asked["schema"].keys() <= {YES_AND_NO}
+        if is_untyped and isinstance(answer, str) and answer.strip().lower() in ("no", "false"):
+            self._scope.run.replay.notes.warn(_NO_AS_TEXT)
         if answer is False or (asked["tools"] and self._is_needed(asked, answer)):
             self._declined.add(asked["key"].partition(":")[0])
 
