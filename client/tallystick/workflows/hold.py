@@ -185,8 +185,11 @@ class Hold:
                 await self.end_earlier()
                 has_others = any(each is not call and each.label == call.label for each in divergence.checked)
                 place = {"new": call.name, "outer": [each.inside for each in call.caller.scope.chain[1:]]}
-                if not knows_cancel and (step := await self._run.replay.outdated.step_to_keep(call, passed)):
+                progress = self._cancellation.progress
+                missed = passed or [*filter(None, [progress.unasked_effect()])]
+                if step := await self._run.replay.outdated.step_to_keep(call, missed):
                     about["changed_step"] = step._asdict()
+                progress.keep_waits()  # After a rollback, a cancel belongs where the run had been.
                 note = self._notes.add(HELD, _KEY, {**place, "has_others": has_others, **about})
                 await self._notes.write()
                 await self._ask(note, call, passed, problem, now_unix_ms)

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.harness import happened, has_status, poll, simulated
 from tests.simulated.workflows.test_deploys import is_held
 from tests.simulated.workflows.test_replaced_steps import answer, give_voucher, prompt, sent, waiting
 from tests.simulated.workflows.test_turn_inputs import turn
@@ -71,6 +71,16 @@ async def publishes(agent, how="one_call", use="nothing"):
     return draft
 
 
+@tallystick.workflow(strict=True)
+async def books(agent):
+    await post(hotel := await one_call())
+    try:
+        while True:
+            await agent.receive()
+    finally:
+        await post(f"released {hotel}")
+
+
 async def held(client, *args):
     run = await waiting(client, publishes, *args)
     happened[:] = ["new prompt"]
@@ -110,6 +120,49 @@ async def test_a_cleanup_gets_the_kept_result(cluster, client, is_early):
     async with client.worker(publishes):
         await has_status(run, "cancelled")
     assert (sent(), (await run.info()).warnings) == (["published old", "withdrawn old"][is_early:], ())
+
+
+async def cancel_while_held(run):
+    async def is_held_for_cancel():
+        return "its cancel" in (await run.info()).detail
+
+    await run.cancel()
+    await poll(is_held_for_cancel, within_s=100, what="the run is held before its cancel")
+
+
+@pytest.mark.parametrize("rolls_back", [True, False])
+@pytest.mark.parametrize(("how", "use"), [("one_call", "effect"), ("two_calls", "effect"), ("one_call", "choice")])
+@simulated()
+async def test_a_run_that_is_cancelled_while_held_can_still_undo_what_it_has_done(
+    cluster, client, how, use, rolls_back
+):
+    async with client.worker(publishes):
+        await cancel_while_held(run := await held(client, how, use))
+        if rolls_back:
+            happened.append("old prompt")
+        else:
+            await run.resolve("keep", call="model")
+        with pytest.raises(tallystick.RunCancelled):
+            await run.result(timeout_s=400)
+    assert (sent(), (await run.info()).warnings) == (["withdrawn old"], ())
+
+
+@pytest.mark.parametrize("is_early", [True, False])
+@simulated()
+async def test_a_run_warns_if_its_cleanup_gets_another_result_than_the_kept_effect(cluster, client, is_early):
+    async with client.worker(books):
+        run = await waiting(client, books)
+        happened.append("new prompt")
+        await client.agent("a").send("thanks")
+        await is_held(run)
+        if is_early:
+            await cancel_while_held(run)
+        await run.resolve("keep")
+        if not is_early:
+            await has_status(run, "waiting")
+            await run.cancel()
+        await has_status(run, "cancelled")
+    assert ["undone the right thing" in each for each in (await run.info()).warnings] == [True]
 
 
 @pytest.mark.parametrize("is_before_decision", [True, False])

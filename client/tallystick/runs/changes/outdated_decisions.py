@@ -39,6 +39,7 @@ class OutdatedDecisions:
         self._steps, self._skipped = replay.replaced_steps, SkippedQuestions(replay.notes)
         self._effects: list[StoredCall] = []
         """The stored effects that the code has asked for since a step may have been replaced."""
+        self._effects_at_cleanup = 0
         self._has_message = False
         self._asked_seqs: set[int] = set()
         """Where earlier executions asked the questions that have ended without an approval."""
@@ -52,7 +53,7 @@ class OutdatedDecisions:
 
     def call_returns(self, call: Call) -> None:
         """Record that the code gets the result of a call."""
-        if self._has_changes(call.caller.scope.chain[0]):
+        if self._steps.count_suspects(call.caller.scope.chain[0]):
             self._has_message |= call.label in (RECEIVE, WAIT_FOR)
             if self._replay.is_effect(call) and (stored := self._stored.get(call.name)):
                 self._effects.append(stored)
@@ -64,7 +65,7 @@ class OutdatedDecisions:
     async def step_to_keep(self, call: Call, passed: Sequence[StoredCall]) -> ChangedStep | None:
         """For a hold about these stored calls, return the changed step that may have caused it."""
         root, held_seq = call.caller.scope.chain[0], call.asked_seq or min((each.seq for each in passed), default=0)
-        if not self._has_changes(root) or self._replay.divergence.lost_tasks:
+        if not self._steps.count_suspects(root) or self._replay.divergence.lost_tasks:
             return None
         return await self._steps.first_change(root, held_seq, self._accepted())
 
@@ -74,6 +75,8 @@ class OutdatedDecisions:
         """Before a new effect, hold the run or warn if an effect or an approval has followed a replaced step."""
         root, divergence = call.caller.scope.chain[0], self._replay.divergence
         await self._check_skipped_work(call)
+        if call.caller.handling is not None and not call.is_kept:
+            await self._check_cleanup(call)
         if self._unapproved:
             self._notes.warn(
                 f"a retry has got a result from {self._unapproved}, and has then used the answer to a question that is "
@@ -100,6 +103,17 @@ class OutdatedDecisions:
             )
         self._checked[call.label] = state
         await self._steps.note_replacements(root)
+
+    async def _check_cleanup(self, call: Call) -> None:
+        """Even `keep` doesn't give a cleanup the result with which the kept effect was made."""
+        if len(self._effects) > self._effects_at_cleanup:
+            self._effects_at_cleanup = len(self._effects)
+            if effects := _between(await self._steps.find(call.caller.scope.chain[0]), self._effects):
+                self._notes.warn(
+                    f"a changed step has returned another result since this run's call of {effects[0].label}, and its "
+                    f"cleanup has then called {call.label}. Check whether it has undone the right thing. A cleanup is "
+                    "safe if it uses the result of the effect that it undoes"
+                )
 
     async def _check_skipped_work(self, call: Call) -> None:
         """Stop a new effect if the code has skipped a no, or if a rollback has left the effects of the newer code."""
