@@ -12,8 +12,9 @@ setup: $(STAMP)
 
 # INSTALLER=uv is several times as fast, but it doesn't read the configuration of pip, such as the address of a mirror.
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+# An environment is made only once, since making it again with another Python would mix the files of both.
 $(STAMP): pyproject.toml
-	$(PYTHON) -m venv $(VENV)
+	test -x $(VENV)/bin/pip || $(PYTHON) -m venv $(VENV)
 ifeq ($(INSTALLER),uv)
 	$(PIP_INSTALL) uv
 	$(BIN)/python -m uv --quiet pip install --python $(BIN)/python -e '.[node,dev]'
@@ -143,7 +144,7 @@ bench: setup   ## the figures in docs/reference/measurements.md; WRITE=1 writes 
 
 LIBRARIES ?= build/libraries
 $(LIBRARIES)/.installed: pyproject.toml tests/bench/libraries/requirements.txt
-	$(PYTHON) -m venv $(LIBRARIES)
+	test -x $(LIBRARIES)/bin/pip || $(PYTHON) -m venv $(LIBRARIES)
 	$(LIBRARIES)/bin/python -m pip install --quiet --disable-pip-version-check -e . -r tests/bench/libraries/requirements.txt
 	touch $@
 
