@@ -25,6 +25,7 @@ from tallystick.contexts.run_replica import BACKUP_PAUSE_S, Draft, RunReplica
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Undecided
 from tallystick.runs.call import Call
+from tallystick.runs.identity import EDIT_CONTEXT, READ_CONTEXT
 from tallystick.runs.notes import EDIT, Note, Notes
 from tallystick.runs.pitfalls import differing, warn_once
 from tallystick.runs.retry import is_ordinary, mark_ordinary, refused_by_older_nodes
@@ -32,7 +33,6 @@ from tallystick.runs.run import on_loop
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import context_pb2
-from tallystick.workflows.control import EDIT_CONTEXT, READ_CONTEXT
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.used_contexts import has_used, record_use
 

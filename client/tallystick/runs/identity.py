@@ -51,6 +51,8 @@ SLEEP: Final = "agent.sleep"
 RECEIVE: Final = "agent.receive"
 WAIT_FOR: Final = "agent.wait_for"
 LIMIT: Final = "agent.limit"
+EDIT_CONTEXT: Final = "agent.edit_context"
+READ_CONTEXT: Final = "agent.read_context"
 IN_LOOP: Final = ("loop", "place")
 """The parameters that identify a call in the loop of a framework's agent."""
 

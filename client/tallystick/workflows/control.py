@@ -14,7 +14,7 @@ from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_of_program
-from tallystick.runs.identity import LIMIT, RECEIVE, SLEEP
+from tallystick.runs.identity import EDIT_CONTEXT, LIMIT, READ_CONTEXT, RECEIVE, SLEEP
 from tallystick.runs.previews import with_stored_path
 from tallystick.runs.races.contestants import contestants_of
 from tallystick.runs.races.first import FIRST
@@ -41,8 +41,6 @@ RUN_CALLS: Final = 10_000
 _SURVEYS_AT_ONCE: Final = 16
 """Further blocks in one iteration of the event loop share a survey, so that a large `gather` doesn't stall the loop."""
 
-EDIT_CONTEXT: Final = "agent.edit_context"
-READ_CONTEXT: Final = "agent.read_context"
 _UNDOING: Final = frozenset({"run.cancel", "run.retry", "run.resolve", "agent.schedule", "agent.unschedule"})
 _COUNTED: Final = frozenset(
     {RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read", EDIT_CONTEXT, READ_CONTEXT}

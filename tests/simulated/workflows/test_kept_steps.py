@@ -257,3 +257,35 @@ async def test_a_step_cannot_be_kept_if_a_failure_has_shifted_its_items(cluster,
         happened.append("new prompt")
         await client.agent("a").send("continue")
         assert "--call draft" not in (await is_held(run)).detail
+
+
+@tallystick.workflow
+async def approves_plan(agent):
+    await agent.ask((await agent.read_context("plan"))["tasks"]["t"]["text"])
+    await agent.edit_context("plan", lambda plan: plan.board("tasks").set("t", status="done"))
+
+
+@tallystick.workflow(strict=True)
+async def delegates_review(agent, awaits_child):
+    draft = await one_call()
+    await agent.edit_context("plan", lambda plan: plan.board("tasks").add("t", text=draft), key="t")
+    child = await agent.client.agent("reviewer").start(approves_plan)
+    if awaits_child:
+        await child.result()
+    else:
+        await agent.wait_for(agent.client.context("plan"), path="/tasks/t/status", equals="done")
+    await post(draft)
+
+
+@pytest.mark.parametrize("keeps", [True, False])
+@pytest.mark.parametrize("awaits_child", [True, False])
+@simulated(contexts=True)
+async def test_the_approval_of_another_run_does_not_post_another_draft(cluster, client, awaits_child, keeps):
+    async with client.worker(delegates_review, approves_plan):
+        run = await waiting(client, delegates_review, awaits_child)
+        happened.append("new prompt")
+        assert (await answer(client)).value == "old"
+        assert "waiting for others" in (await is_held(run)).detail
+        await (run.resolve("keep", call="model") if keeps else run.resolve("repeat"))
+        await run.result(timeout_s=60)
+    assert (sent(), (await run.info()).warnings) == (["old" if keeps else "new"], ())

@@ -1,9 +1,10 @@
 """Notice that an answer or an effect has followed a result which the run no longer has.
 
 What happened between a replaced step and its replacement rests on the earlier result: a person has approved another
-draft, or the run has paid a refund and now chooses a voucher. A strict run is held for that, and also if its code
-skips a question that has got a no. If a step was only added or removed, or the reply was a message or a text, nothing
-shows that an approval is at stake, so the run gets a warning.
+draft, or the run has paid a refund and now chooses a voucher. So does the reply of a child or a team that has got
+its work then. A strict run is held for these, and also if its code skips a question that has got a no. If a step was
+only added or removed, or the reply was a message or a text, nothing shows that an approval is at stake, so the run
+gets a warning.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.changes.candidates import OF_ADAPTERS, is_of_program, is_unmarked_effect
+from tallystick.runs.changes.candidates import ADDRESSED, OF_ADAPTERS, is_of_program, is_unmarked_effect
 from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.changes.lost_questions import SkippedQuestions
 from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement
-from tallystick.runs.identity import ASK, RECEIVE, WAIT_FOR, function_in, stored_label
+from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, WAIT_FOR, function_in, stored_label
 from tallystick.runs.notes import DIVERGED, REPLACED
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
@@ -29,6 +30,9 @@ if TYPE_CHECKING:
     from tallystick.runs.replay import Control, Replay
 
 SKIPS_ANSWER: Final = "without having come to a question that a person has answered with something other than yes"
+
+_DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
+_AWAITS_OTHERS: Final = (WAIT_FOR, "run.result", "agent.results", "agent.run")
 
 
 class OutdatedDecisions:
@@ -40,7 +44,7 @@ class OutdatedDecisions:
         self._effects: list[StoredCall] = []
         """The stored effects that the code has asked for since a step may have been replaced."""
         self._effects_at_cleanup = 0
-        self._has_message = False
+        self._has_message = self._has_awaited_others = False
         self._asked_seqs: set[int] = set()
         """Where earlier executions asked the questions that have ended without an approval."""
         self._results_at_answer: dict[str, int] = {}
@@ -55,6 +59,7 @@ class OutdatedDecisions:
         """Record that the code gets the result of a call."""
         if self._steps.count_suspects(call.caller.scope.chain[0]):
             self._has_message |= call.label in (RECEIVE, WAIT_FOR)
+            self._has_awaited_others |= call.label in _AWAITS_OTHERS
             if self._replay.is_effect(call) and (stored := self._stored.get(call.name)):
                 self._effects.append(stored)
 
@@ -95,6 +100,8 @@ class OutdatedDecisions:
             await self._accept(root)
         elif effects := await self._after_other_tasks(partial(self._effects_of_replaced, call)):
             await self._stop_after_change(call, effects[0], _passing(effects[0]))
+        elif effects := await self._after_other_tasks(partial(self._delegated, root)):
+            await self._stop_after_change(call, effects[0], "after waiting for others, who may have the earlier one")
         elif effects := await self._after_other_tasks(partial(self._used_effects, root)):
             self._warn_of_used(effects[0])
         elif await self._after_other_tasks(partial(self._before_replies, root)):
@@ -181,7 +188,8 @@ class OutdatedDecisions:
         return self._steps.count_suspects(scope) > 0 and not self._replay.before_cancel
 
     def _state(self, root: Scope) -> tuple[int, ...]:
-        return self._stored.asked_seq, self._steps.count_suspects(root), self._has_message, len(self._asked_seqs)
+        replies = self._has_message, self._has_awaited_others, len(self._asked_seqs)
+        return self._stored.asked_seq, self._steps.count_suspects(root), *replies
 
     async def _before_replies(self, root: Scope) -> list[StoredCall]:
         """Return the replaced steps that a message or another reply has followed, which may have meant yes."""
@@ -217,6 +225,11 @@ class OutdatedDecisions:
 
     async def _used_effects(self, root: Scope) -> list[StoredCall]:
         return _between(await self._unreported(root), self._effects)
+
+    async def _delegated(self, root: Scope) -> list[StoredCall]:
+        """Return those of them that have given work to others, if the code has since got a reply from others."""
+        effects = await self._used_effects(root) if self._has_awaited_others else []
+        return [each for each in effects if each.label in _DELEGATES]
 
     async def _unreported(self, root: Scope) -> list[Replacement]:
         """Return the replaced steps after which no new call has had a warning or a `repeat`."""
