@@ -49,6 +49,7 @@ from tallystick.leases.renewals import Renewals
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.payloads.payloads import Payloads
 from tallystick.retention import Retention
+from tallystick.runs.lifecycle import check_no_plain_run
 from tallystick.runs.questions import Question, Questions
 from tallystick.schemas.known_schemas import KnownSchemas, SchemaKnowledge
 from tallystick.schemas.registry import Schemas
@@ -963,6 +964,8 @@ class Client:
         name, arguments = stored_call(workflow, args, kwargs)
         request = start_request(ref, name, None, None, None, "queue" if resume else "interrupt")
         request.continues = resume
+        if resume and workflow.strict:
+            await check_no_plain_run(workflow_log(self._workflows, ref.agent), workflow.function, args, kwargs)
         return await run_here(self._workflows, workflow_log, workflow, request, arguments, ttl_s, blocking)
 
     def _paged(self, consistency: Consistency | None, timeout_s: float | None) -> PagedRead:

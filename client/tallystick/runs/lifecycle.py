@@ -19,7 +19,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, JSONLike, decode, to_time
 from tallystick._model.step_names import ERROR, ERROR_CHARS, is_error
 from tallystick._util.caller_thread import Submit
-from tallystick.errors import Invalid, TallystickError, Unavailable, Undecided
+from tallystick.errors import Conflict, Denied, Invalid, Reason, TallystickError, Unavailable, Undecided
 from tallystick.leases.write_epoch import NO_LEASE, PauseGate
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
@@ -379,6 +379,25 @@ class Runs:
             raise Invalid("outside a run of this agent, a question needs an id", metadata={"field": "id"})
         asked = Question(question_id, agent.name, agent.branch, "", value, schema, self._environment.unix_ms())
         return await self._questions.ask(asked, timeout_s)
+
+
+async def check_no_plain_run(
+    log: AgentLog, function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
+) -> None:
+    """Raise `Conflict` if a function that has become a workflow has an unfinished plain run with these arguments."""
+    if CURRENT.get() is not None:  # The replay of the calling run has its own check.
+        return
+    with suppress(Invalid, Denied):  # No plain run can have such arguments, or a client without these rights.
+        identity = run_identity(function, run_arguments(function, tuple(args), kwargs))
+        if await log.used_prefixes([identity]):
+            earlier = await log.earlier(next_run(identity, await log.agent.steps.first_completed(identity)))
+            if not all(is_error(each.name) for each in earlier):
+                raise Conflict(
+                    f"agent {log.agent.name!r} has an unfinished run of {function_name(function)} from before that "
+                    "function became a workflow, and the workflow would repeat its steps",
+                    reason=Reason.RUN_CONFLICT,
+                    advice="Finish that run with the undecorated function, or pass resume=False to begin again.",
+                )
 
 
 def _found_in(identity: str, steps: Sequence[lease_pb2.RunStep]) -> _Found:

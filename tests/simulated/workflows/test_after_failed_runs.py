@@ -8,7 +8,7 @@ import tallystick
 from tallystick import Mutation, ops
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.questions import is_asked_by_tallystick
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, simulated
+from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
 from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
@@ -296,3 +296,24 @@ async def test_a_retry_knows_of_each_kind_of_cleanup(cluster, client, caplog, cl
         await run.result(timeout_s=60)
     assert "still counts them as done" in caplog.text
     assert ("hasn't called" in str((await run.info()).warnings)) == (cleanup == "notice")
+
+
+async def pays_order(agent, order):
+    await note(order)
+    if "mended" not in happened:
+        raise ConnectionError
+
+
+@simulated()
+async def test_a_function_that_has_become_a_workflow_does_not_repeat_its_plain_run(cluster, client):
+    agent, workflow = client.agent("a"), tallystick.workflow(strict=True)(pays_order)
+    with pytest.raises(ConnectionError):
+        await agent.run(pays_order, 1)
+    happened.append("mended")
+    with pytest.raises(tallystick.Conflict, match="before that function became a workflow"):
+        await agent.run(workflow, 1)
+    await agent.run(workflow, 2)
+    await agent.run(pays_order, 1)
+    assert happened == [1, "mended", 2]
+    await agent.run(workflow, 1)
+    assert happened[-1] == 1
