@@ -462,3 +462,15 @@ def test_a_node_that_writes_to_another_agent_gets_a_warning_but_the_saver_does_n
     deploy(sequence(tell_bob))
     outcome(job)
     assert ("writes another agent" in caplog.text) == writes
+
+
+@pytest.mark.parametrize("key", [None, "first try"])
+def test_a_failed_turn_warns_of_its_tools_if_its_key_hides_them_from_other_turns(key):
+    async def scenario(_cluster, client):
+        with pytest.raises(ConnectionError):
+            await client.agent("ann").run(chat, "fail")
+        info = await client.agent("ann").get_run((await anext(client.runs())).id).info()
+        assert ["after it had asked for pay" in each for each in info.warnings] == [True] * bool(key)
+
+    deploy(own_agent(shared.pay), key=key, model_calls={"attempts": 1})
+    simulate(scenario)

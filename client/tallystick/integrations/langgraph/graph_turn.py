@@ -214,8 +214,8 @@ async def run_graph(
         # A config that a node passes on also has LangGraph's own entries, which differ each time.
         own = {name: value for name, value in settings.items() if not name.startswith(("__", "checkpoint_"))}
         loop.check_order([thread_id, graph.get_name(), sorted(graph.nodes), outline(context), outline(own)])
-        is_single_use = loop.is_subagent and chosen is None
-        turn = _Turn(scope, loop, graph, saver, options, config, context, is_single_use=is_single_use)
+        has_own_thread = chosen is None and (loop.is_subagent or key is not None)
+        turn = _Turn(scope, loop, graph, saver, options, config, context, has_own_thread=has_own_thread)
         return await turn.run(thread_id, input, background={"conversation": thread_id, "config": outline(own)})
 
 
@@ -247,10 +247,10 @@ class _Turn:
         config: RunnableConfig,
         context: object,
         *,
-        is_single_use: bool,
+        has_own_thread: bool,
     ) -> None:
-        self._is_single_use = is_single_use
-        """No later turn will read its thread."""
+        self._has_own_thread = has_own_thread
+        """Its thread is that of a subagent or of a key, so other turns won't know of its tool calls."""
         self._scope, self._loop, self._options, self._config, self._context = scope, loop, options, config, context
         self._execution = cast("Execution", scope.run.execution)
         self._home: list[Any] = [scope.inside, loop.id]
@@ -289,7 +289,7 @@ class _Turn:
 
     async def _begin(self, thread_id: str) -> list[object]:
         run, home = self._scope.run, [self._scope.inside, self._loop.id]
-        if self._is_single_use:
+        if self._has_own_thread and self._loop.is_subagent:
             thread_id = f"{cast('Agent', run.given_agent).name}/{digest_of([run.effect_seed, run.name, *home])}"
         newest = await self._saver.aget_tuple({"configurable": {"thread_id": thread_id}})
         owner = await self._owner_of(thread_id, newest.metadata if newest else {})
@@ -469,7 +469,7 @@ class _Turn:
             await scope.run.replay.log.store_begin(scope.inside)
         if scope.attempt > 1:
             await GraphText(self._scope, self._name).withdraw_unfinished()
-        on_tool = partial(self._unsaved.add, self._loop.description) if self._is_single_use else None
+        on_tool = partial(self._unsaved.add, self._loop.description) if self._has_own_thread else None
         unused: dict[str, _Answer] = {}
         due: list[str] = []
         limit, first = {**(self._graph.config or {}), **self._config}.get("recursion_limit"), self._checkpoints
