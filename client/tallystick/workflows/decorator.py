@@ -125,6 +125,8 @@ class Workflow(Generic[ResultT]):
             else:
                 value = self.types.validate(name, stored, checks_json=is_strict)
         except ValueError as error:
+            if given is None and (parameter := self._signature.parameters.get(name)) and parameter.default is None:
+                return None  # Many programs write `note: str = None`.
             if not is_strict:
                 return self.types.unfit(name, given, error)
             detail = self.types.unfit_fields(name, error)
@@ -270,7 +272,7 @@ def workflow(
         budget: Amounts for up to 32 figures of `tallystick.usage`, such as `{"dollars": 5}`. Once a run and its
             descendants have used one of them up, they are all cancelled. Steps that are in progress can use more.
             An open run that began without a budget gets this one when a worker that could execute it takes the run or
-            one of its descendants.
+            one of its descendants. A run that starts its successor shares its budget with the whole chain.
 
     Raises:
         Invalid: The function is a method, a generator or a nested function that has captured values, or it has a

@@ -261,8 +261,9 @@ class RunHandle(Generic[ResultT]):
             if needs_id and (hold or "").strip().lower() != held:
                 raise self._other_hold(held, is_named=hold is not None)
             answer = f"{verb} {call.strip().removeprefix(f'{steps_name(run.token)}:')}" if call else verb
-            if verb == "keep" and {verb, answer.replace(verb, "repeat", 1)} <= set(answers):
-                answer = verb  # Only one stored call fits, and this is its name.
+            is_stored_call = any(f"{each}:".startswith(answer.replace(verb, "repeat", 1) + ":") for each in answers)
+            if verb == "keep" and verb in answers and answer not in answers and is_stored_call:
+                answer = verb  # Only one stored call fits, and this is its name or that of its step.
             if answer not in answers:
                 names = [each.removeprefix(f"{verb} ") for each in answers if each.startswith(f"{verb} ")]
                 if names:

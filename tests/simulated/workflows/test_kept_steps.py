@@ -122,7 +122,7 @@ async def test_a_cleanup_gets_the_kept_result(cluster, client, is_early):
     assert (sent(), (await run.info()).warnings) == (["published old", "withdrawn old"][is_early:], ())
 
 
-async def cancel_while_held(run):
+async def cancel_until_held(run):
     async def is_held_for_cancel():
         return "its cancel" in (await run.info()).detail
 
@@ -137,7 +137,7 @@ async def test_a_run_that_is_cancelled_while_held_can_still_undo_what_it_has_don
     cluster, client, how, use, rolls_back
 ):
     async with client.worker(publishes):
-        await cancel_while_held(run := await held(client, how, use))
+        await cancel_until_held(run := await held(client, how, use))
         if rolls_back:
             happened.append("old prompt")
         else:
@@ -156,7 +156,7 @@ async def test_a_run_warns_if_its_cleanup_gets_another_result_than_the_kept_effe
         await client.agent("a").send("thanks")
         await is_held(run)
         if is_early:
-            await cancel_while_held(run)
+            await cancel_until_held(run)
         await run.resolve("keep")
         if not is_early:
             await has_status(run, "waiting")
@@ -289,3 +289,14 @@ async def test_the_approval_of_another_run_does_not_post_another_draft(cluster, 
         await (run.resolve("keep", call="model") if keeps else run.resolve("repeat"))
         await run.result(timeout_s=60)
     assert (sent(), (await run.info()).warnings) == (["old" if keeps else "new"], ())
+
+
+@simulated()
+async def test_the_same_decision_fits_if_a_cancel_holds_the_run_at_the_step_itself(cluster, client):
+    async with client.worker(books):
+        run = await waiting(client, books)
+        happened.append("new prompt")
+        await cancel_until_held(run)
+        await run.resolve("keep", call="model")
+        await has_status(run, "cancelled")
+    assert (sent(), (await run.info()).warnings) == (["old", "released old"], ())

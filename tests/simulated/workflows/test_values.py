@@ -343,6 +343,16 @@ def test_a_typed_dict_keeps_its_lists_and_warns_about_keys_that_it_loses(caplog)
     assert "keys that its annotation doesn't list" in caplog.text
 
 
+def test_a_strict_run_takes_none_only_where_that_is_the_default():
+    @tallystick.workflow
+    def annotate(agent, title: str, note: str = None):  # noqa: RUF013
+        return title, note
+
+    assert annotate.with_arguments(None, {"args": ["a", None]}, is_strict=True)() == ("a", None)
+    with pytest.raises(Invalid, match="'title' does not fit"):
+        annotate.with_arguments(None, {"args": [None]}, is_strict=True)
+
+
 def test_a_strict_run_names_the_fields_that_do_not_fit():
     async def change_strictly(agent, change: Change): ...
 
