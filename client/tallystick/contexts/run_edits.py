@@ -122,7 +122,8 @@ class RunEdits:
 
             return replay.store(call, effect)
 
-        return await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name)
+        given = "" if key == "" else digest_of([name_of(function), *input_digests(function).values()])
+        return await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name, once_given=given)
 
     async def _edit_once(self, execution: Execution, key: str, name: str, function: Callable[[Draft], object]) -> JSON:
         notes = execution.run.replay.notes

@@ -35,7 +35,7 @@ class Call:
         given: for a step with `identified_by`, the digest of all its arguments that are JSON.
         tool_input: for a tool, the digest of the arguments that the model has chosen.
         once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
-        once_given: for a step with `once_per`, the digest of all its arguments.
+        once_given: for a step with `once_per` or an edit with a key, the digest of all its arguments.
         is_limited, is_exclusive: it is a step with a limit, or enters a block whose limit has a concurrency.
         after_seq: where the newest of the stored results ended that its task has got before it.
         count: distinguishes it from equal calls.

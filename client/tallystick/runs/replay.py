@@ -48,6 +48,7 @@ from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
 from tallystick.runs.identity import (
     ASK,
     CHILD,
+    EDIT_CONTEXT,
     LIMIT,
     NAMED_STEP,
     ONCE,
@@ -414,6 +415,8 @@ class Replay:
             call.count = await self._take_count(call)
             while self.after_error(scope).is_outdated(call):
                 call.count = scope.counts.next(call.digest)
+            if call.label == EDIT_CONTEXT and call.once_given:
+                self.after_error(scope).separate_edit(call)
             if self.stored.by_name and not scope.asked_done:
                 await self._take_former(call)
             if self.stored.digests and (former := await find_respelled(call, self.run_name, self.stored, self.origins)):

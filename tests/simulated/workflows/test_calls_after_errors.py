@@ -191,6 +191,95 @@ async def test_a_retry_says_that_its_cleanup_came_before_its_work(cluster, clien
     assert (happened.count("cleanup"), ["cleanup is still to be done" in each for each in info.warnings]) == (1, [True])
 
 
+@tallystick.workflow(strict=True)
+async def clears_reservations(agent):
+    try:
+        await reserve("hotel")
+    finally:
+        await agent.update({"reserved": []})
+
+
+@simulated()
+async def test_a_retry_says_that_a_write_of_its_cleanup_came_before_its_effects(cluster, client):
+    async with client.worker(clears_reservations):
+        await has_status(run := await client.agent("a").start(clears_reservations), "failed")
+        assert (await retried(run, "failed")).warnings == ()
+        info = await retried(run, "done", "hotel")
+    assert ["cleanup is still to be done" in each for each in info.warnings] == [True]
+
+
+async def search():
+    if "mended search" not in happened:
+        mend("search")
+        raise ConnectionError
+    return "found"
+
+
+research = tallystick.step(attempts=1)(search)
+
+
+async def add_note(text):
+    await tallystick.current_run().agent.edit_context("plan", lambda plan: plan.list("notes").append(text), key="task")
+
+
+async def notes_outcome(find=research):
+    try:
+        await add_note(await find())
+    except ConnectionError:
+        await add_note("failed")
+        raise
+
+
+@tallystick.step
+async def notes_in_step():
+    await notes_outcome(search)
+
+
+async def notes_end():
+    try:
+        await research()
+    finally:
+        await add_note("ended")
+
+
+async def notes_before_raising():
+    (outcome,) = await asyncio.gather(research(), return_exceptions=True)
+    await add_note(outcome if isinstance(outcome, str) else "failed")
+    if isinstance(outcome, Exception):
+        raise outcome
+
+
+NOTING = {
+    "except": notes_outcome,
+    "step": notes_in_step,
+    "finally": notes_end,
+    "summary": notes_before_raising,
+}
+
+
+@tallystick.workflow(strict=True)
+async def notes_in_plan(agent, how):
+    await NOTING[how]()
+    await agent.sleep(20)
+    return (await agent.read_context("plan"))["notes"]
+
+
+@pytest.mark.parametrize(
+    ("how", "notes"),
+    [("except", ["failed", "found"]), ("step", ["failed", "found"]), ("finally", ["ended"]), ("summary", ["failed"])],
+)
+@simulated(contexts=True)
+async def test_the_edit_of_a_failure_is_not_taken_for_another_with_its_key(cluster, client, how, notes):
+    async with client.worker(notes_in_plan):
+        run = await client.agent("a").start(notes_in_plan, how)
+        if how != "step":
+            await has_status(run, "failed")
+            await run.retry()
+        assert await run.result(timeout_s=100) == notes
+    if how != "step":  # Each further attempt after a cleanup has a warning.
+        assert ["its key" in each for each in (await run.info()).warnings] == [True] * (how == "summary")
+
+
 @tallystick.step(name="tell-once", once_per="topic")
 async def tell_once(topic, text):
     happened.append(text)

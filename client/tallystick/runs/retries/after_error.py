@@ -6,6 +6,7 @@ of the next item of a batch. A run or a step that fails therefore notes the call
 | a call after the error                                                | if the retry's new work makes an equal call |
 | a read or sleep that only `except` and `finally` blocks have followed | it makes the call again                     |
 | any other read, and any other call in such a block                    | it gets the stored outcome, and a warning   |
+| an edit with a key in such a block, whose function or values differ   | it makes its own edit                       |
 | a call of later work                                                  | `skipped_work.py` decides                   |
 """
 
@@ -21,7 +22,7 @@ from typing import Final, NamedTuple
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
 from tallystick.runs.changes.divergence import NOT_CALLED
-from tallystick.runs.identity import SLEEP, call_digest, call_parts
+from tallystick.runs.identity import EDIT_CONTEXT, SLEEP, call_digest, call_name, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
 from tallystick.runs.retries.skipped_work import READS, SkippedWork, id_of, is_only_counted
 
@@ -44,6 +45,7 @@ class _Seen(NamedTuple):
     may_be_stale: bool
     is_in_handler: bool
     is_counted_step: bool
+    is_write: bool
     once_given: str
 
 
@@ -59,11 +61,12 @@ class AfterError:
         self._clock = itertools.count(1)
         self._failed_at: dict[str, int] = {}
         self._seen: list[_Seen] = []
-        self._newest_result_seq = 0.0
+        self._newest_result_seq = self._newest_effect_seq = 0.0
         self._listings = [note for each in range(retries or 0) if (note := notes.get(AFTER_ERROR, self._key(each)))]
         self._outdated = {each: note.seq for note in reversed(self._listings) for each in note.value["outdated"]}
         self._stale = {each: note.seq for note in reversed(self._listings) for each in note.value["stale"]}
-        """Both have the seq of the first note that lists the call, so a result with a higher seq is one of a retry."""
+        self._writes = {each: note.seq for note in reversed(self._listings) for each in note.value.get("writes", ())}
+        """These have the seq of the first note that lists the call, so a result with a higher seq is one of a retry."""
         self._once_given = ChainMap[str, str](*(note.value.get("once", {}) for note in self._listings))
         self._skipped = SkippedWork(notes, self._listings) if self._listings else None
 
@@ -87,6 +90,7 @@ class AfterError:
         value = {
             "outdated": [*outdated],
             "stale": [each.id for each in seen if (each.may_be_stale or each in unclear) and each.id not in outdated],
+            "writes": [each.id for each in seen if each.is_write and each.is_in_handler],
             "followed": [each.id for each in followed],
             "once": {each.id: each.once_given for each in seen if each.once_given},
             "gaps": [[start, end] for end, start in gaps.items()],
@@ -99,6 +103,17 @@ class AfterError:
             return False
         # A retry that only fails in the same way again has to find the same cleanup.
         return call.caller.handling is None or seq < self._newest_result_seq
+
+    def separate_edit(self, call: Call) -> None:
+        """Give an edit another identity if a handler has used its key for a different edit, as to report a failure."""
+        run, key = call.caller.scope.run, digest_of(["edit", call.digest, call.count])
+        name, note = call_name(run.name, call.label, call.digest, call.count), self._notes.get(AFTER_ERROR, key)
+        if call.caller.handling is not None:
+            if note is None and not run.replay.stored.get(name):
+                self._notes.add(AFTER_ERROR, key, {"given": call.once_given})
+        elif note and note.value["given"] != call.once_given:
+            call.caller.scope.record_call(name)  # The new edit doesn't repeat that one.
+            call.digest, call.count = key, 1
 
     async def own_count(self, call: Call) -> int:
         """Return a count for a call that must leave the next stored one to later work. Otherwise, return 0."""
@@ -115,21 +130,24 @@ class AfterError:
         is_value = is_read or call.digest == _NOW_WITHOUT_KEY
         call_id = id_of(call.digest, call.count)
         if self._failed_at and self._retries is not None:
-            is_write = call.effect and not call.step
+            is_write = bool(call.effect) and not call.step
             is_cleanup = is_in_handler and is_only_counted(call) and not is_write
             may_be_repeated = is_read or (is_in_handler and call.label == SLEEP)
             is_counted = call.step is not None and call.step.step.identified_by == ()
-            about = may_be_repeated, is_value or is_cleanup, is_in_handler, is_counted, call.once_given
+            about = may_be_repeated, is_value or is_cleanup, is_in_handler, is_counted, is_write, call.once_given
             self._seen.append(_Seen(next(self._clock), call_id, *about))
         if self._skipped:
             self._skipped.asked.add(call_id)
         if not call.has_outcome:
             return
         if call.once_given and self._is_skipped_for_once_per(call):
-            self._notes.warn(NOT_CALLED.format(step=call.label, option="once_per"))
+            option = "its key" if call.label == EDIT_CONTEXT else "once_per"
+            self._notes.warn(NOT_CALLED.format(step=call.label, option=option))
             await self._notes.write()
         if self._listings:  # A handler may well meet its own steps again.
             since = self._stale.get(call_id, math.inf) if is_value or not is_in_handler else math.inf
+            if not is_in_handler and self._writes.get(call_id, math.inf) < self._newest_effect_seq:
+                since = 0  # Only an effect can have made that write necessary again.
         else:  # Older workers, plain runs and graphs note nothing.
             is_suspect = is_value or (call.count > 1 and not is_in_handler and is_only_counted(call))
             since = call.stored_seq if is_suspect else math.inf
@@ -144,7 +162,10 @@ class AfterError:
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call."""
         if error is None:
-            self._newest_result_seq = max(self._newest_result_seq, call.stored_seq if call.has_outcome else math.inf)
+            seq = call.stored_seq if call.has_outcome else math.inf
+            self._newest_result_seq = max(self._newest_result_seq, seq)
+            if call.effect or call.once_per is not None:
+                self._newest_effect_seq = max(self._newest_effect_seq, seq)
         elif isinstance(error, Exception):
             self._failed_at[call.key] = next(self._clock)
 
