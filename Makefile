@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-console-quick test-http bench-http console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto docs check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-console-quick test-http bench-http console-picture test-integrations test-adapters-together test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto docs check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -77,6 +77,9 @@ console-picture: setup   ## docs/console.png; needs chromium
 
 test-integrations: setup   ## each framework in an environment of its own, oldest and newest; ONLY=mcp, NEWEST=1 for today's
 	$(BIN)/python -m tests.integrations $(ONLY) --versions $(if $(NEWEST),today,$(or $(VERSIONS),both)) -- -m ''
+
+test-adapters-together: setup   ## the tests that mix frameworks, in an environment with all adapters
+	$(BIN)/python -m tests.integrations.together
 
 test-langgraph-suite: setup   ## LangGraph's own tests, from its source package, against the saver and the store
 	$(BIN)/python -m tests.integrations.langgraph.upstream

@@ -59,7 +59,7 @@ def with_waiting_run(body, check, *, strict=True):
 
 
 async def answer(client, value):
-    (question,) = [each async for each in client.questions()]
+    (question,) = [each async for each in client.questions(holds=True)]
     await client.answer(question, value)
 
 
