@@ -123,7 +123,7 @@ class RunEdits:
             return replay.store(call, effect)
 
         given = "" if key == "" else digest_of([name_of(function), *input_digests(function).values()])
-        return await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name, once_given=given)
+        return await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name, given=given)
 
     async def _edit_once(self, execution: Execution, key: str, name: str, function: Callable[[Draft], object]) -> JSON:
         notes = execution.run.replay.notes

@@ -8,6 +8,8 @@ changed call, that call may have chosen another order or customer, so the run is
 thread counts if none of its starter's other tasks was running when the stored turn began. If as many of them are
 running now as then, the calls of those that have ended count.
 
+Turns that share a key are counted too. The run is held if one of them gets the exact prompt of another.
+
 After `repeat`, the loop is a new turn, and the stored one goes to the first later call that has its input.
 """
 
@@ -18,7 +20,9 @@ import math
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
 from typing import Final, cast
+from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -45,6 +49,24 @@ _WITHOUT_KEY: Final = "and no key says that it is the same turn"
 _AFTER_NEW_CALL: Final = "after a call that is new or has changed"
 _REPAIRED: Final = "in a turn that had failed"
 _ONE_KEEP: Final = ". If you have only reworded its prompts, one `keep` covers its later stored turns too"
+_SHARES_KEY: Final = "and its turns with that key have changed places"
+_ONLY_IF_INSERTED: Final = ". That is right for an inserted turn. If you have removed or swapped turns, undo the deploy"
+
+
+@dataclass(slots=True)
+class _TurnsOfKey:
+    """The stored turns with one key that a replay has used. Their origins are read only if another turn follows.
+
+    Attributes:
+        last: the first call of the last one, with the digest of the prompt that it has got now.
+        changed: by the digests of their stored prompts, those that have got other prompts.
+    """
+
+    last: tuple[StoredCall, str] | None = None
+    changed: dict[str, StoredCall] = field(default_factory=dict)
+
+
+_turns_of_keys: Final[WeakKeyDictionary[Scope, dict[str, _TurnsOfKey]]] = WeakKeyDictionary()
 
 
 class LoopInput:
@@ -203,6 +225,34 @@ class LoopInput:
             await self._check_without_key(series, label, place)
         elif not turn and self.count > 0 and (displaced := self._displaced_effects(label, place)):
             await self._offer_displaced(displaced, label, place)
+        elif self.id[1] and self._replay.is_replay and self.count > 0:
+            await self._check_shared_key(turn, label, place)
+
+    async def _check_shared_key(self, turn: StoredCall | None, label: str, place: JSON) -> None:
+        notes = self._replay.notes
+        turns = _turns_of_keys.setdefault(self._scope, {}).setdefault(digest_of(self.id[:2]), _TurnsOfKey())
+        last, turns.last = turns.last, None
+        if last and (prompt := await self._prompt_of(last[0])) != last[1]:
+            turns.changed[prompt] = last[0]
+        if turn and notes.get(BEGUN, _kept_key(turn)):
+            return
+        if (taken := turns.changed.get(self._prompt)) and not (turn and await self._prompt_of(turn) == self._prompt):
+            # The code has got that turn already, so it is the next execution that applies the decision.
+            notes.replace(BEGUN, _taken_key(taken), {})
+            advice = f"To give the first of them its own turn, {NEW_TURN}{self.caveat}{_ONLY_IF_INSERTED}"
+            await self._ask_about([taken], _SHARES_KEY, advice)
+        elif turn and self._is_replayed(turn):
+            following = self._replay.stored.get(self._name_at(label, place, self.count + 1))
+            is_early = following is not None and await self._prompt_of(following) == self._prompt
+            if (is_early or notes.get(BEGUN, _taken_key(turn))) and await self._prompt_of(turn) != self._prompt:
+                await self._diverge(turn, place, _SHARES_KEY, _ONLY_IF_INSERTED)
+            else:
+                turns.last = turn, self._prompt
+
+    async def _prompt_of(self, turn: StoredCall) -> str:
+        with self._scope.order.looking():
+            await self._replay.stored.read_origins(turn.label)  # A long chat would otherwise read each by itself.
+        return _inputs_in(turn.origin).prompt
 
     async def _check_without_key(self, series: Series, label: str, place: JSON) -> None:
         turn = self._replay.stored.get(self._name_at(label, place, self.count))
@@ -304,12 +354,7 @@ class LoopInput:
 
     async def _diverge(self, turn: StoredCall, place: JSON, when: str, hint: str = "") -> bool:
         """Hold the run or warn. Return whether a person has answered `keep`."""
-        notes, decide, key = self._replay.notes, self._replay.divergence.decide, _kept_key(turn)
         self._is_explained = True
-        problem = (
-            f"it gives agent {self._name!r} another input than before, {when}. The agent's stored replies, "
-            "tool calls and approvals belong to the earlier input"
-        )
         advice = f"Unless both inputs mean the same, {NEW_TURN}{self.caveat}{hint}"
         inputs = _inputs_in(await self._origin_of(turn))
         if inputs.whole == self.digest:
@@ -320,15 +365,24 @@ class LoopInput:
         if inputs.prompt == self._prompt:
             displaced = {first: each for first, each in displaced.items() if each.inputs.prompt == self._prompt}
         advice += _advice_on(displaced) if displaced else ""
-        call = Call(self._scope.caller(), turn.label, "", name=turn.name, key=key)
-        decision = await decide(call, [turn, *displaced], f"{problem}. {advice}") if decide else None
-        if not decision:
-            notes.warn(f"a run goes another way in its replay: {problem}, and the run uses them", key)
-        else:
+        if decision := await self._ask_about([turn, *displaced], when, advice):
             await self._apply(decision, displaced, place)
         if not is_dry_run():
-            await notes.write()
+            await self._replay.notes.write()
         return bool(decision and decision.keeps)
+
+    async def _ask_about(self, turns: list[StoredCall], when: str, advice: str) -> Decision | None:
+        """Return a person's decision about the first of these turns, or hold the run. Warn if it can't be held."""
+        decide, key = self._replay.divergence.decide, _kept_key(turns[0])
+        problem = (
+            f"it gives agent {self._name!r} another input than before, {when}. The agent's stored replies, "
+            "tool calls and approvals belong to the earlier input"
+        )
+        call = Call(self._scope.caller(), turns[0].label, "", name=turns[0].name, key=key)
+        decision = await decide(call, turns, f"{problem}. {advice}") if decide else None
+        if not decision:
+            self._replay.notes.warn(f"a run goes another way in its replay: {problem}, and the run uses them", key)
+        return decision
 
     async def _apply(self, decision: Decision, displaced: dict[StoredCall, Displaced], place: JSON) -> None:
         if chosen := displaced.get(turn := decision.stored):
@@ -406,6 +460,10 @@ class LoopInput:
 
 def _kept_key(turn: StoredCall) -> str:
     return digest_of(["input", turn.name])
+
+
+def _taken_key(turn: StoredCall) -> str:
+    return digest_of(["taken", turn.name])
 
 
 def _failed_key(first_call: str) -> str:

@@ -32,7 +32,7 @@ class Call:
         values, digest_now: the objects in another call, and its digest for their JSON as that is now.
         effect: "" if the call may be repeated with other arguments. Otherwise it stands for what the call acts on.
         identified_by, identity: for an effect with that option, the digests of its parameters and of their values.
-        given: for a step with `identified_by`, the digest of all its arguments that are JSON.
+        given: for a step with `identified_by` or an edit with a key, the digest of all its arguments that are JSON.
         tool_input: for a tool, the digest of the arguments that the model has chosen.
         once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
         once_given: for a step with `once_per` or an edit with a key, the digest of all its arguments.

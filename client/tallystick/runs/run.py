@@ -315,10 +315,11 @@ class Run:
         target: JSON = None,
         digest: str = "",
         values: Values | None = None,
-        once_given: str = "",
+        given: str = "",
     ) -> JSON:
         """Do `Replay.call` on the run's event loop. The code may have used another blocking client."""
-        call = Call(scope.caller(), label, digest or call_digest(label, scope.inside, identity), once_given=once_given)
+        call = Call(scope.caller(), label, digest or call_digest(label, scope.inside, identity))
+        call.given = call.once_given = given
         call.values, call.digest_now = values, partial(call_digest, label, scope.inside, identity)
         call.effect = "" if target is None else digest_of(target)
         return await on_loop(self.loop, lambda: self.replay.call(call, make))

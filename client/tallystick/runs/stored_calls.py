@@ -158,6 +158,11 @@ class StoredCalls:
 
     async def with_arguments(self, label: str, digest: str, given: str) -> dict[int, StoredCall]:
         """Return, by their counts, those equal calls of earlier executions whose other arguments were the same too."""
+        await self.read_origins(label)
+        return self._by_arguments[label].get((digest, given), {})
+
+    async def read_origins(self, label: str) -> None:
+        """Give the calls of earlier executions with a label their origins, unless that has been done."""
         async with self._reading:
             if label not in self._by_arguments:
                 found: dict[tuple[str, str], dict[int, StoredCall]] = defaultdict(dict)
@@ -166,7 +171,6 @@ class StoredCalls:
                     _, own_digest, count = call_parts(each.name)
                     found[own_digest, each.origin.given][count] = each
                 self._by_arguments[label] = found
-        return self._by_arguments[label].get((digest, given), {})
 
     def labels(self) -> list[str]:
         """Return the labels of the calls of earlier executions, apart from those of children."""

@@ -15,6 +15,7 @@ import pytest
 import tallystick
 from examples.research import team
 from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 
@@ -392,3 +393,20 @@ async def test_a_cancelled_strict_run_is_not_told_to_be_strict(cluster, client):
         warnings = str((await run.info()).warnings)
     assert "in the cleanup after a cancel" in warnings
     assert "strict=True" not in warnings
+
+
+@tallystick.workflow(strict=True)
+async def marks_task(agent):
+    for status in ["claimed", "working"] if happened else ["working"]:
+        await agent.edit_context("plan", partial(add_item, status), key="task")
+    await agent.receive()
+
+
+@simulated(contexts=True)
+async def test_an_inserted_edit_with_the_same_key_does_not_repeat_the_stored_one(cluster, client):
+    async with client.worker(marks_task):
+        await has_status(run := await client.agent("a").start(marks_task), "waiting")
+        happened.append("deploy")
+        assert not (await client.check_runs(marks_task))[0].is_safe
+        await client.agent("a").send("continue")
+        assert "stored result of another" in (await is_held(run)).detail

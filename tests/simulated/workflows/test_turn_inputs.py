@@ -472,3 +472,34 @@ async def test_a_chat_with_an_inserted_turn_is_held_before_it_pays_for_an_earlie
         await client.agent("a").send("go on")
         assert "no key says" in (await is_held(run)).detail
     assert len(bank) == 3
+
+
+def with_one_key(old, new):
+    async def body(_agent):
+        return [await turn(each, key="ticket") for each in (old if code.prompt == "old" else new)]
+
+    return body
+
+
+@pytest.mark.parametrize(("old", "new"), [("p", "cp"), ("pq", "cpq"), ("pq", "pcq"), ("pq", "qp"), ("cp", "p")])
+@pytest.mark.parametrize("rolls_back", [True, False])
+@simulated()
+async def test_turns_that_share_a_key_do_not_get_each_others_replies(cluster, client, old, new, rolls_back):
+    run = await before_deploy(client, with_one_key(old, new))
+    assert not (await client.check_runs(deployed, strict=True))[0].is_safe
+    async with client.worker(deployed, strict=True):
+        assert "have changed places" in (await is_held(run)).detail
+        if rolls_back:
+            code.prompt = "old"
+        else:
+            await run.resolve("repeat")
+        assert await run.result(timeout_s=HOLD_S + 60) == [f"about {each}" for each in (old if rolls_back else new)]
+
+
+@pytest.mark.parametrize(("new", "warns"), [("PQr", False), ("pqp", False), ("cpq", True)])
+@simulated()
+async def test_such_turns_may_be_reworded_and_followed_by_others(cluster, client, new, warns):
+    run = await before_deploy(client, with_one_key("pq", new))
+    async with client.worker(deployed):
+        await run.result(timeout_s=60)
+    assert any("have changed places" in each for each in (await run.info()).warnings) == warns

@@ -54,8 +54,8 @@ NOT_CALLED: Final = (
     "Otherwise, make that effect by hand, and add the argument that differs to {option}"
 )
 _MIXED_UP: Final = (
-    " in another order or more often than before, and identified_by doesn't distinguish those calls. One of them has "
-    "got the stored result of another instead of being made"
+    " in another order or more often than before, and no key or identified_by distinguishes those calls. One of them "
+    "has got the stored result of another instead of being made"
 )
 _DISPLACED: Final = (
     " more often than before, and an earlier call has got a result that was stored for other arguments. If a call was "
@@ -215,9 +215,9 @@ class Divergence:
 
     async def _warn_if_of_handler(self, call: Call, stored: StoredCall) -> None:
         """No stored fact distinguishes a `finally` block from two calls that share their `identified_by`."""
-        await self._stored.with_arguments(call.label, call.digest, call.given)  # This reads its origin.
+        await self._stored.read_origins(call.label)
         follows_error = stored.origin.in_handler or (call.effect and self.follows_failure(stored))
-        if follows_error and stored.origin.given not in ("", call.given):
+        if call.step and follows_error and stored.origin.given not in ("", call.given):
             self._notes.warn(NOT_CALLED.format(step=call.label, option="identified_by"))
             await self._notes.write()
 

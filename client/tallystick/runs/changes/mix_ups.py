@@ -57,7 +57,7 @@ class MixUps:
         """A step may read other items when it runs again. Return whether a counted call there has other arguments."""
         if not (call.caller.scope.inside and call.step and call.step.step.identified_by == ()):
             return False
-        await self._stored.with_arguments(call.label, call.digest, call.given)  # This reads its origin.
+        await self._stored.read_origins(call.label)
         return stored.origin.given not in ("", call.given)
 
     async def before(self, call: Call) -> list[StoredCall]:
@@ -67,7 +67,7 @@ class MixUps:
     async def _displaced(self, call: Call) -> list[StoredCall]:
         """Return the equal call before a new one if it has changed, unless the replay has met all that followed it."""
         scope, stored = call.caller.scope, self._stored
-        if self.has_waited or not call.given:
+        if self.has_waited or not (call.given and call.step):
             return []
         before = stored.get(call_name(scope.run.name, call.label, call.digest, call.count - 1))
         if before is None or before.step is None or before not in self.asked_with:
