@@ -171,8 +171,10 @@ class OutdatedDecisions:
             what = "retry" if self._replay.retries else "replay"
             self._notes.warn(f"a {what} has ended {SKIPS_ANSWER}. Check whether the run has ignored a no")
         self._warn_of_replaced_answer()
-        if has_result and self._has_changes(root) and (effects := await self._used_effects(root)):
-            self._warn_of_used(effects[0])
+        effects = await self._used_effects(root) if has_result and self._has_changes(root) else []
+        # A turn has its own check of its input, and a write is found only by equal arguments.
+        if steps := [each for each in effects if is_of_program(root, each.label)]:
+            self._warn_of_used(steps[0])
 
     def _warn_of_used(self, effect: StoredCall) -> None:
         self._warn(f"since this run's call of {effect.label}", "Check that they agree")
