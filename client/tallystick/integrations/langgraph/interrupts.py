@@ -125,7 +125,8 @@ def _shown(value: object) -> JSON:
 def with_names_of_tools(question: Question, value: object) -> JSON:
     """Return the value of a question. If that is only the start of an approval, add the tools, which policies need."""
     if isinstance(question.value, str) and question.value != HIDDEN and (calls := calls_in(value)):
-        names: list[dict[str, JSON]] = [{"name": str(each["name"])} for each in calls]
+        # A policy that checks an argument must fail, rather than take that argument for missing.
+        names: list[dict[str, JSON]] = [{"name": str(each["name"]), "args": "(not shown)"} for each in calls]
         if is_asked_per_call(value):
             return {"type": "tool_approval", **names[0], "shortened": question.value}
         return {"action_requests": [*names], "shortened": question.value}
