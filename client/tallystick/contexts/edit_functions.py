@@ -7,12 +7,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from functools import partial
+from types import ModuleType
 from typing import Any
 
 from tallystick._inspection.closures import captured, lambda_text
 from tallystick._model.conversion import is_model, to_json
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
+from tallystick.runs.pitfalls import attribute_names
 
 
 def name_of(function: object, *, by_text: bool = True) -> str:
@@ -34,17 +36,29 @@ def input_digests(function: object, *, as_identity: bool = False) -> dict[str, s
     return digests
 
 
-def _comparable(value: object, unsure: list[str]) -> object:
-    """Return a value with the names of its functions, and with None for clients, locks and the like."""
+def _comparable(value: object, unsure: list[str], *, is_attribute: bool = False) -> object:
+    """Return a value with the names of its functions, and with the public attributes of objects that aren't JSON.
+
+    Such an object counts as None within another one, since that would lead through the connections of a client.
+    """
+    part = partial(_comparable, unsure=unsure, is_attribute=is_attribute)
     if is_model(value) or is_dataclass(type(value)):
-        return {name: _comparable(getattr(value, name, None), unsure) for name in _given_fields(value, unsure)}
+        return {name: part(getattr(value, name, None)) for name in _given_fields(value, unsure)}
     if isinstance(value, Mapping):
-        return {key: _comparable(item, unsure) for key, item in value.items()}
+        return {key: part(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_comparable(item, unsure) for item in value]
+        return [part(item) for item in value]
     with suppress(Invalid, TypeError, ValueError):
         return name_of(value) if callable(value) else to_json(value)
-    return None
+    names = [] if is_attribute else _public_attributes(value)
+    return {name: part(getattr(value, name, None), is_attribute=True) for name in names} or None
+
+
+def _public_attributes(value: object) -> list[str]:
+    """Those of errors, modules and Tallystick's own objects may differ in a replay, so they are left out."""
+    if isinstance(value, BaseException | ModuleType) or type(value).__module__.startswith("tallystick."):
+        return []
+    return [name for name in attribute_names(value) if not name.startswith("_")]
 
 
 def _given_fields(value: Any, unsure: list[str]) -> list[str]:

@@ -239,6 +239,11 @@ class LoopInput:
         if (taken := turns.changed.get(self._prompt)) and not (turn and await self._prompt_of(turn) == self._prompt):
             # The code has got that turn already, so it is the next execution that applies the decision.
             notes.replace(BEGUN, _taken_key(taken), {})
+            if self._replay.has_made_call:
+                notes.warn(
+                    f"a replay has given a stored turn of agent {self._name!r} the prompt of another with the same "
+                    "key. If that turn was unfinished, its last replies are to the wrong prompt"
+                )
             advice = f"To give the first of them its own turn, {NEW_TURN}{self.caveat}{_ONLY_IF_INSERTED}"
             await self._ask_about([taken], _SHARES_KEY, advice)
         elif turn and self._is_replayed(turn):

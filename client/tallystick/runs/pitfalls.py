@@ -168,16 +168,20 @@ def child_not_kept(label: str) -> None:
     )
 
 
+def attribute_names(owner: object) -> list[str]:
+    """Return the names of an object's own attributes, including those in slots."""
+    return [
+        *getattr(owner, "__dict__", ()),
+        *(name for kind in type(owner).__mro__ for name in vars(kind).get("__slots__", ())),
+    ]
+
+
 def plain_fields(owner: Any) -> dict[str, str]:
     """Return digests of those fields of an object that are JSON. Clients, locks and the like are left out."""
     if owner is None:
         return {}
-    names = [
-        *getattr(owner, "__dict__", ()),
-        *(name for kind in type(owner).__mro__ for name in vars(kind).get("__slots__", ())),
-    ]
     digests = {}
-    for name in names:
+    for name in attribute_names(owner):
         value = getattr(owner, name, None)
         if not name.startswith("__") and (value is None or isinstance(value, str | int | float | list | tuple | dict)):
             try:

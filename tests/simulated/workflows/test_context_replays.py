@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import date
 from functools import partial
+from types import SimpleNamespace
 from uuid import UUID, uuid4
 
 import pydantic
@@ -47,6 +48,7 @@ def add_text(item, plan):
 FORMS = {
     "model": lambda item: partial(add_text, Finding(text=item)),
     "dataclass": lambda item: partial(add_text, Remark(item, lock=asyncio.Lock())),
+    "object": lambda item: partial(add_text, SimpleNamespace(text=item, client=SimpleNamespace(session=uuid4()))),
     "nested": lambda item: partial(lambda found, plan: add_text(found[0], plan), [Finding(text=item)]),
     "date": lambda item: partial(lambda day, plan: add_item(chr(day.year), plan), date(ord(item), 1, 1)),
     "closure": lambda item: lambda plan: add_item(item, plan),
@@ -410,3 +412,22 @@ async def test_an_inserted_edit_with_the_same_key_does_not_repeat_the_stored_one
         assert not (await client.check_runs(marks_task))[0].is_safe
         await client.agent("a").send("continue")
         assert "stored result of another" in (await is_held(run)).detail
+
+
+@tallystick.workflow(strict=True)
+async def marks_start_and_end(agent):
+    if not happened:
+        await agent.edit_context("plan", partial(add_item, "started"), key="task")
+    await agent.receive()
+    await agent.edit_context("plan", partial(add_item, "paid"), key="task")
+
+
+@pytest.mark.parametrize("removes", [True, False])
+@simulated(contexts=True)
+async def test_a_run_warns_if_a_removed_edit_leaves_its_result_to_a_later_one(cluster, client, removes):
+    async with client.worker(marks_start_and_end):
+        await has_status(run := await client.agent("a").start(marks_start_and_end), "waiting")
+        happened.extend(["deploy"] * removes)
+        await client.agent("a").send("continue")
+        await run.result(timeout_s=60)
+    assert ["hasn't made an edit" in each for each in (await run.info()).warnings] == [True] * removes

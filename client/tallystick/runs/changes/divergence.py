@@ -23,6 +23,7 @@ from tallystick.runs.changes.mix_ups import MixUps
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import (
+    EDIT_CONTEXT,
     NAMED_STEP,
     ONCE,
     OTHERS_STEP,
@@ -65,6 +66,11 @@ _SHIFTED: Final = (
     "step {} runs again, and its call of {} has got a result that was stored for other arguments, since such calls are "
     "only counted. If the step loops over items, check their results, and name the item in identified_by"
 )
+_LATER_EDIT: Final = (
+    "it hasn't made an edit of a context, because one with the same key and other values was made before its last "
+    "wait. If a deploy has removed that earlier edit, make the later one by hand. Give each edit its own key"
+)
+_OTHER_EDIT: Final = " with another key or function than before"
 _OTHER_KEY: Final = " for an agent or graph that is run with another key than before"
 _USE_STRICT: Final = (
     "Use a workflow with strict=True to stop it before such a call, or say with identified_by which arguments identify "
@@ -210,6 +216,8 @@ class Divergence:
         elif stored and not self.follows_failure(stored) and await self.mix_ups.has_shifted_in_step(call, stored):
             if (found := await self._log.find(call.name)) and found.is_completed:
                 self._warn_of_mix_up(call, stored, _SHIFTED.format(function_in(scope.inside), call.label))
+        elif stored and not call.is_kept and await self.mix_ups.is_later_edit(call, stored):
+            self._warn_of_mix_up(call, stored, _LATER_EDIT)
         elif stored and scope.run.replay.retries and call.given and not call.is_kept and call.caller.handling is None:
             await self._warn_if_of_handler(call, stored)
 
@@ -272,7 +280,7 @@ class Divergence:
             problem += f". Its first new call was {self.first_new}, whose new result all later calls and cleanups get"
         if all(each.origin.has_other_tool_input(call.tool_input) for each in passed):
             problem += ". The model has chosen other arguments than before, so this may be a different call"
-        if _OTHER_KEY in problem:
+        if _OTHER_KEY in problem or _OTHER_EDIT in problem:
             problem += (
                 ". If the code still uses the earlier key too, as after a change of order, this is a different call, "
                 "which should be made"
@@ -370,6 +378,8 @@ def _difference(call: Call, stored: StoredCall) -> str:
         return f", which may be its stored call of {stored.label} with another name or another once_per"
     if call.given and stored.origin.given and call_parts(stored.name)[1] == call.digest:
         return _MIXED_UP if call.given == stored.origin.given else _DISPLACED
+    if call.label == EDIT_CONTEXT and call.given and stored.origin.given:
+        return _OTHER_EDIT
     if call.name.startswith(ONCE) or stored.name.startswith(ONCE):
         return f", which has {'gained' if call.name.startswith(ONCE) else 'lost'} once_per since its stored call"
     if (label := stored.label) != stored_label(call.label):

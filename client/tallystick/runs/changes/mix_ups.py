@@ -11,11 +11,12 @@ from typing import Final
 
 from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origins
-from tallystick.runs.identity import call_name
+from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, SLEEP, WAIT_FOR, call_name
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
 _COMPARED: Final = 100
+_WAITS: Final = (ASK, RECEIVE, SLEEP, WAIT_FOR, "run.result", "agent.results")
 
 
 class MixUps:
@@ -56,6 +57,14 @@ class MixUps:
     async def has_shifted_in_step(self, call: Call, stored: StoredCall) -> bool:
         """A step may read other items when it runs again. Return whether a counted call there has other arguments."""
         if not (call.caller.scope.inside and call.step and call.step.step.identified_by == ()):
+            return False
+        await self._stored.read_origins(call.label)
+        return stored.origin.given not in ("", call.given)
+
+    async def is_later_edit(self, call: Call, stored: StoredCall) -> bool:
+        """Return whether an edit has other values than the stored one, and follows a wait that ended after that."""
+        scope = call.caller.scope
+        if call.label != EDIT_CONTEXT or not 0 < stored.seq < scope.run.replay.newest_outcomes.of_labels(scope, _WAITS):
             return False
         await self._stored.read_origins(call.label)
         return stored.origin.given not in ("", call.given)

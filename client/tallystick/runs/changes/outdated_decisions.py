@@ -1,10 +1,9 @@
 """Notice that an answer or an effect has followed a result which the run no longer has.
 
 What happened between a replaced step and its replacement rests on the earlier result: a person has approved another
-draft, or the run has paid a refund and now chooses a voucher. So does the reply of a child or a team that has got
-its work then. A strict run is held for these, and also if its code skips a question that has got a no. If a step was
-only added or removed, or the reply was a message or a text, nothing shows that an approval is at stake, so the run
-gets a warning.
+draft, or the run has paid a refund and now chooses a voucher. A child or a team may have worked on that result too.
+A strict run is held in these cases, and also if its code skips a question that has got a no. If a step was only added
+or removed, or the reply was a message or a text, nothing shows that an approval is at stake, so the run gets a warning.
 """
 
 from __future__ import annotations

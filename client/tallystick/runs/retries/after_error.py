@@ -114,6 +114,8 @@ class AfterError:
         elif note and note.value["given"] != call.once_given:
             call.caller.scope.record_call(name)  # The new edit doesn't repeat that one.
             call.digest, call.count = key, 1
+        elif note:  # Both are one edit in `finally`, and stay so if a later deploy changes its values.
+            self._notes.withdraw([note])
 
     async def own_count(self, call: Call) -> int:
         """Return a count for a call that must leave the next stored one to later work. Otherwise, return 0."""
