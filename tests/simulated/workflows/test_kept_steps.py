@@ -300,3 +300,24 @@ async def test_the_same_decision_fits_if_a_cancel_holds_the_run_at_the_step_itse
         await run.resolve("keep", call="model")
         await has_status(run, "cancelled")
     assert (sent(), (await run.info()).warnings) == (["old", "released old"], ())
+
+
+@tallystick.workflow(strict=True)
+async def posts_free_tasks(agent):
+    for task in "ab":
+        with suppress(tallystick.Conflict):
+            await agent.claim("plan", "tasks", task)
+            await post(await model(f"{task} {prompt()}"))
+    await agent.receive()
+
+
+@simulated(contexts=True)
+async def test_a_member_can_keep_a_step_although_someone_else_had_its_first_task(cluster, client):
+    async with client.context("plan") as plan, client.worker(posts_free_tasks):
+        await plan.board("tasks").claim("a")
+        run = await waiting(client, posts_free_tasks)
+        happened.append("new prompt")
+        await client.agent("a").send("continue")
+        await run.resolve("keep", call="model", hold=(await is_held(run)).hold)
+        await run.result(timeout_s=60)
+    assert (sent(), (await run.info()).warnings) == (["b old"], ())

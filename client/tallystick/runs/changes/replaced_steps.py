@@ -21,6 +21,7 @@ from tallystick._model.digests import digest_of
 from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.identity import ASK, stored_label
 from tallystick.runs.notes import FAILURE, KEPT, REPLACED
+from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 
@@ -196,9 +197,9 @@ class ReplacedSteps:
         """Return the first step before a seq that has another result now, unless the id of a new call is `accepted`.
 
         Only their order pairs new calls with stored ones. So there must be equally many, and none in parallel code.
-        No call may have failed either, since a loop that skips a failed item gives its place to the next one.
+        No step may have failed either, since a loop that skips a failed item gives its place to the next one.
         """
-        if any(note.value.get("step") != ASK for note in self._notes.of_kind(FAILURE)):
+        if any(note.value.get("step") not in (ASK, CLAIM_LABEL) for note in self._notes.of_kind(FAILURE)):
             return None
         results = [each for each in self._results(root).every if each.seq > held_seq]
         counts, earlier = Counter(each.label for each in results), dict[str, deque[StoredCall]]()
