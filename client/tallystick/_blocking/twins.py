@@ -2287,7 +2287,8 @@ class SyncAgent:
                 runs on the client's event loop and may be called again after a crash, so it should do nothing else.
             key: Identifies this edit in a replay, in place of a lambda's text and the values that were captured. The
                 name of a function still counts. Each lambda needs its own key, and so does each edit in a step, tool
-                or graph node. A retry doesn't take a different edit of its error handler for its own.
+                or graph node. A retry doesn't take a different edit of its error handler for its own. The
+                captured values include the public attributes of an object, but not those of further objects in it.
 
         Raises:
             Invalid: The call is not made in a workflow of this agent or lacks a needed key, the function changes a

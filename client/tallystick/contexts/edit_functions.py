@@ -36,27 +36,31 @@ def input_digests(function: object, *, as_identity: bool = False) -> dict[str, s
     return digests
 
 
-def _comparable(value: object, unsure: list[str], *, is_attribute: bool = False) -> object:
-    """Return a value with the names of its functions, and with the public attributes of objects that aren't JSON.
+def _comparable(value: object, unsure: list[str], *, is_inner: bool = False) -> object:
+    """Return a value as plain data. A function gives its name and values, and an object its public attributes.
 
-    Such an object counts as None within another one, since that would lead through the connections of a client.
+    This goes only one function or object deep, since it would otherwise lead through the connections of a client.
     """
-    part = partial(_comparable, unsure=unsure, is_attribute=is_attribute)
+    part = partial(_comparable, unsure=unsure, is_inner=is_inner)
     if is_model(value) or is_dataclass(type(value)):
         return {name: part(getattr(value, name, None)) for name in _given_fields(value, unsure)}
     if isinstance(value, Mapping):
         return {key: part(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [part(item) for item in value]
+    if isinstance(value, BaseException):  # A replay may not have its class or all its attributes.
+        return "error"
+    if inspect.isfunction(_unbound(value)) and not is_inner and (inputs := _inputs(value)):
+        return [name_of(value), part([*inputs.values()], is_inner=True)]
     with suppress(Invalid, TypeError, ValueError):
         return name_of(value) if callable(value) else to_json(value)
-    names = [] if is_attribute else _public_attributes(value)
-    return {name: part(getattr(value, name, None), is_attribute=True) for name in names} or None
+    names = [] if is_inner else _public_attributes(value)
+    return {name: part(getattr(value, name, None), is_inner=True) for name in names} or None
 
 
 def _public_attributes(value: object) -> list[str]:
-    """Those of errors, modules and Tallystick's own objects may differ in a replay, so they are left out."""
-    if isinstance(value, BaseException | ModuleType) or type(value).__module__.startswith("tallystick."):
+    """Those of modules and of Tallystick's own objects may differ in a replay, so they are left out."""
+    if isinstance(value, ModuleType) or type(value).__module__.startswith("tallystick."):
         return []
     return [name for name in attribute_names(value) if not name.startswith("_")]
 

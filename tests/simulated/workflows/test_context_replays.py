@@ -49,6 +49,8 @@ FORMS = {
     "model": lambda item: partial(add_text, Finding(text=item)),
     "dataclass": lambda item: partial(add_text, Remark(item, lock=asyncio.Lock())),
     "object": lambda item: partial(add_text, SimpleNamespace(text=item, client=SimpleNamespace(session=uuid4()))),
+    "wrapped": lambda item: partial(lambda edit, plan: edit(plan), partial(add_item, item)),
+    "error": lambda item: partial(lambda error, plan: add_item("ab"[not error], plan), {"a": OSError()}.get(item)),
     "nested": lambda item: partial(lambda found, plan: add_text(found[0], plan), [Finding(text=item)]),
     "date": lambda item: partial(lambda day, plan: add_item(chr(day.year), plan), date(ord(item), 1, 1)),
     "closure": lambda item: lambda plan: add_item(item, plan),
