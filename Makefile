@@ -79,7 +79,7 @@ test-integrations: setup   ## each framework in an environment of its own, oldes
 	$(BIN)/python -m tests.integrations $(ONLY) --versions $(if $(NEWEST),today,$(or $(VERSIONS),both)) -- -m ''
 
 test-adapters-together: setup   ## the tests that mix frameworks, in an environment with all adapters
-	$(BIN)/python -m tests.integrations.together
+	$(BIN)/python -m tests.integrations.together -m ''
 
 test-langgraph-suite: setup   ## LangGraph's own tests, from its source package, against the saver and the store
 	$(BIN)/python -m tests.integrations.langgraph.upstream
