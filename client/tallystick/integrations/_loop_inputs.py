@@ -36,12 +36,11 @@ from tallystick.runs.changes.newest_outcomes import Subtree, tasks_around
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.equal_questions import call_key
-from tallystick.runs.identity import LIMIT, call_digest, call_name, call_parts
+from tallystick.runs.identity import EVENT_WAITS, call_digest, call_name, call_parts
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Note
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.execution import execution_of
-from tallystick.workflows.waits import WAITS
 
 NEW_TURN: Final = "answer `repeat`. That begins a new turn, and a later call with the earlier input gets the stored one"
 
@@ -284,7 +283,7 @@ class LoopInput:
 
     def _displaced_effects(self, label: str, place: JSON) -> dict[StoredCall, Displaced]:
         """Return the displaced turns that have made effects. Once the code has passed a later wait, none is its own."""
-        waited_seq = self._replay.newest_outcomes.of_labels(self._scope, WAITS - {LIMIT})
+        waited_seq = self._replay.newest_outcomes.of_labels(self._scope, EVENT_WAITS)
         return {
             first: each
             for first, each in self._displaced(label, place).items()

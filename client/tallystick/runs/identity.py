@@ -53,6 +53,12 @@ WAIT_FOR: Final = "agent.wait_for"
 LIMIT: Final = "agent.limit"
 EDIT_CONTEXT: Final = "agent.edit_context"
 READ_CONTEXT: Final = "agent.read_context"
+RESULT: Final = "run.result"
+RESULTS: Final = "agent.results"
+EVENT_WAITS: Final = frozenset({ASK, RECEIVE, SLEEP, WAIT_FOR, RESULT, RESULTS})
+"""The labels of the calls that wait for anything but a permit."""
+WAITS: Final = EVENT_WAITS | {LIMIT}
+
 IN_LOOP: Final = ("loop", "place")
 """The parameters that identify a call in the loop of a framework's agent."""
 

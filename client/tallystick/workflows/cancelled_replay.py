@@ -22,7 +22,7 @@ from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
 from tallystick.runs.changes.divergence import BUSY_OTHERS_S, OTHERS_S
 from tallystick.runs.dry_runs import is_dry_run
-from tallystick.runs.identity import LIMIT
+from tallystick.runs.identity import LIMIT, WAITS
 from tallystick.runs.limits.limit_block import ADDED
 from tallystick.runs.log import StoredStep
 from tallystick.runs.notes import DIVERGED
@@ -31,7 +31,6 @@ from tallystick.runs.scope import Scope
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.hold import Hold
 from tallystick.workflows.new_errors import NewErrors
-from tallystick.workflows.waits import WAITS
 
 _WARNING_KEY: Final = digest_of(["new error"])
 _EARLY_KEY: Final = digest_of(["early cancel"])

@@ -25,7 +25,7 @@ from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_of_program, is_unmarked_effect
 from tallystick.runs.changes.outdated_decisions import SKIPS_ANSWER
-from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP
+from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP, WAITS
 from tallystick.runs.limits.limit_block import AROUND, entry_digest
 from tallystick.runs.limits.permits import Permit
 from tallystick.runs.log import AgentLog, StoredStep
@@ -44,7 +44,6 @@ from tallystick.workflows.new_errors import NewErrors, described
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import STATUSES, RunCheck, RunStatus
-from tallystick.workflows.waits import WAITS
 from tallystick.workflows.worker import check_workflows
 
 CHECK_LIMIT_S: Final = 10.0

@@ -14,7 +14,7 @@ from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_of_program
-from tallystick.runs.identity import EDIT_CONTEXT, LIMIT, READ_CONTEXT, RECEIVE, SLEEP
+from tallystick.runs.identity import EDIT_CONTEXT, LIMIT, READ_CONTEXT, RECEIVE, SLEEP, WAITS
 from tallystick.runs.previews import with_stored_path
 from tallystick.runs.races.contestants import contestants_of
 from tallystick.runs.races.first import FIRST
@@ -34,7 +34,6 @@ from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Suspended
-from tallystick.workflows.waits import WAITS
 
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""

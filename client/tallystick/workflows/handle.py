@@ -19,6 +19,7 @@ from tallystick._rpc.for_run import for_run
 from tallystick._util.must_await import must_await
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, TallystickError, Unavailable
 from tallystick.runs.changes.former_calls import Values
+from tallystick.runs.identity import RESULT
 from tallystick.runs.json_conversion import Types, sent_shape
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
@@ -107,8 +108,8 @@ class RunHandle(Generic[ResultT]):
             own = RunHandle[JSON](execution.store, self._agent, self._id)  # This client may be on another event loop.
             look = functools.partial(own._awaited, execution)
             with execution.children.awaiting(self._agent, self._id):
-                return await execution.waits.recorded("run.result", identity, timeout_s, look, own._ended_unix_ms)
-        return await recorded("run.result", identity, lambda _: self._waited(timeout_s))
+                return await execution.waits.recorded(RESULT, identity, timeout_s, look, own._ended_unix_ms)
+        return await recorded(RESULT, identity, lambda _: self._waited(timeout_s))
 
     @must_await
     async def status(self) -> RunStatus:

@@ -18,11 +18,10 @@ from typing import Final
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
-from tallystick.runs.identity import LIMIT
+from tallystick.runs.identity import LIMIT, WAITS
 from tallystick.runs.notes import CANCELLED
 from tallystick.runs.scope import Scope
 from tallystick.workflows.progress import Progress
-from tallystick.workflows.waits import WAITS
 
 _NOT_THE_WORKFLOWS: Final = (
     f"{Path(__file__).parents[1]}{os.sep}",

@@ -19,7 +19,7 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
-from tallystick.runs.identity import ASK, LIMIT, RECEIVE, SLEEP, WAIT_FOR
+from tallystick.runs.identity import ASK, EVENT_WAITS, LIMIT, RESULT, SLEEP, WAIT_FOR
 from tallystick.runs.limits.limit_block import ADDED
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, WINNER
 from tallystick.runs.races.loose_ends import warn_of_early_loss
@@ -27,10 +27,8 @@ from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 
-_PLACED_BY_ARGUMENTS: Final = (ASK, WAIT_FOR, "run.result")
+_PLACED_BY_ARGUMENTS: Final = (ASK, WAIT_FOR, RESULT)
 """Unchanged code repeats the arguments of these waits. Those of a sleep or a step may come from the clock."""
-_WAITS: Final = (*_PLACED_BY_ARGUMENTS, RECEIVE, SLEEP, "agent.results")
-"""The waits for anything but a permit."""
 _BEFORE_WAITS: Final = (LIMIT, "agent.start", CLAIM_LABEL)
 """Changed code may store these on its way to an added wait, so they don't count as the run's newest call."""
 
@@ -80,7 +78,7 @@ class Progress:
         elif call.has_lost and isinstance(error, asyncio.CancelledError):
             if not self._replay.stored.get(call.name):
                 self._lost_at = call
-        elif call.label in _WAITS:
+        elif call.label in EVENT_WAITS:
             self._has_continued = True
 
     def is_behind(self) -> bool:

@@ -18,7 +18,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped, without_shape
 from tallystick.errors import Conflict, Invalid, Reason, Refused
-from tallystick.runs.identity import NOTE, call_digest
+from tallystick.runs.identity import NOTE, RESULT, RESULTS, call_digest
 from tallystick.runs.large_results import looks_like_reference
 from tallystick.runs.notes import COLLECTED, FAILURE
 from tallystick.runs.run import on_loop
@@ -67,7 +67,7 @@ async def _in_run(scope: Scope, runs: Sequence[RunHandle[Any]], return_exception
             identity: JSON = [[[at, *name] for at, name in left.items()], return_exceptions]
             look = partial(_ends, execution, scope, left, "" if outcomes else until, not return_exceptions)
             came = partial(_over_unix_ms, execution.store, list(left.values()), not return_exceptions)
-            ends: Any = await execution.waits.recorded("agent.results", identity, None, look, came)
+            ends: Any = await execution.waits.recorded(RESULTS, identity, None, look, came)
             shapes = ends.shape if isinstance(ends, Shaped) else {}
             for at, *kept in without_shape(ends):
                 shaped = [Shaped(kept[0], shapes[str(at)])] if str(at) in shapes else kept
@@ -142,7 +142,7 @@ async def _ends(
 
 def _has_unseen_error(scope: Scope, store: WorkflowStore, run: RunInfo) -> bool:
     """Return whether the next call of a run's `result` would raise an error that an earlier execution has stored."""
-    digest = call_digest("run.result", scope.inside, [store.namespace, run.agent, run.id])
+    digest = call_digest(RESULT, scope.inside, [store.namespace, run.agent, run.id])
     key = digest_of([digest, scope.counts.lowest_free(digest), 1])  # This is the `Call.key` that it would get.
     return scope.run.replay.notes.get(FAILURE, key) is not None
 

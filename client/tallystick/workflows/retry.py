@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from tallystick._model.json import JSON
 from tallystick.runs.dry_runs import is_dry_run
+from tallystick.runs.identity import RESULT
 from tallystick.runs.notes import FAILURE, Note
 from tallystick.runs.retries.failed_calls import FALLBACK_WARNING, fallback_among
 from tallystick.runs.retries.failures import EFFECT_AFTER, STEP_AFTER, Failure
@@ -55,7 +56,7 @@ class Retry:
     async def begin(self, failure: Mapping[str, Any], now_unix_ms: Callable[[], Awaitable[int]]) -> None:
         """Read the stored error before its notes are forgotten. Only the first execution of a retry still has them."""
         notes = self._replay.notes.named(failure.get("forget", ()))
-        if "children" not in failure and any(note.value.get("step") == "run.result" for note in notes):
+        if "children" not in failure and any(note.value.get("step") == RESULT for note in notes):
             self._children.unlisted_until_ms = await now_unix_ms()
         if not (seqs := sorted(note.seq for note in notes if note.kind == FAILURE)):
             return

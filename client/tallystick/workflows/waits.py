@@ -19,7 +19,7 @@ from tallystick.errors import Invalid, NotFound
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
 from tallystick.runs.changes.lost_questions import Asked
-from tallystick.runs.identity import ASK, LIMIT, NOTE, RECEIVE, SLEEP, WAIT_FOR, call_name
+from tallystick.runs.identity import NOTE, RECEIVE, SLEEP, call_name
 from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.notes import ASKED, UNSEEN, WAIT
 from tallystick.runs.questions import Question, Questions, check_answer, id_in_use
@@ -39,8 +39,6 @@ T = TypeVar("T")
 
 _Came: TypeAlias = Callable[[], Awaitable[int]] | None
 """Returns the cluster time of what a wait waits for, or 0 if that hasn't come. It decides races."""
-
-WAITS: Final = frozenset({RECEIVE, SLEEP, WAIT_FOR, "run.result", "agent.results", LIMIT, ASK})
 
 _LONGEST_NAP_S: Final = 60.0
 """A sleep looks at cluster time again after this long, since the worker's clock may drift."""

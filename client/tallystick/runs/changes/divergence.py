@@ -70,8 +70,10 @@ _LATER_EDIT: Final = (
     "it hasn't made an edit of a context, because one with the same key and other values was made before its last "
     "wait. If a deploy has removed that earlier edit, make the later one by hand. Give each edit its own key"
 )
-_OTHER_EDIT: Final = " with another key or function than before"
-_OTHER_KEY: Final = " for an agent or graph that is run with another key than before"
+_IF_REORDERED: Final = (
+    ". If the code still uses the earlier key too, as after a change of order, this is a different call, which should "
+    "be made"
+)
 _USE_STRICT: Final = (
     "Use a workflow with strict=True to stop it before such a call, or say with identified_by which arguments identify "
     "a step"
@@ -223,9 +225,9 @@ class Divergence:
 
     async def _warn_if_of_handler(self, call: Call, stored: StoredCall) -> None:
         """No stored fact distinguishes a `finally` block from two calls that share their `identified_by`."""
-        await self._stored.read_origins(call.label)
-        follows_error = stored.origin.in_handler or (call.effect and self.follows_failure(stored))
-        if call.step and follows_error and stored.origin.given not in ("", call.given):
+        if not (call.step and await self.mix_ups.has_other_arguments(call, stored)):
+            return
+        if stored.origin.in_handler or (call.effect and self.follows_failure(stored)):
             self._notes.warn(NOT_CALLED.format(step=call.label, option="identified_by"))
             await self._notes.write()
 
@@ -274,17 +276,14 @@ class Divergence:
                 return passed
             left_s = OTHERS_S - quiet_s % OTHERS_S
 
-    async def _diverge(self, call: Call, passed: Sequence[StoredCall]) -> None:
-        problem = f"it calls {call.label}{_difference(call, passed[0])}, so that effect may happen twice"
+    async def _problem(self, call: Call, passed: Sequence[StoredCall]) -> str:
+        """Describe a new effect, with all facts that help a person to tell whether it repeats a stored one."""
+        difference, hint = _difference(call, passed[0])
+        problem = f"it calls {call.label}{difference}, so that effect may happen twice{hint}"
         if self.first_new not in ("", call.label):
             problem += f". Its first new call was {self.first_new}, whose new result all later calls and cleanups get"
         if all(each.origin.has_other_tool_input(call.tool_input) for each in passed):
             problem += ". The model has chosen other arguments than before, so this may be a different call"
-        if _OTHER_KEY in problem or _OTHER_EDIT in problem:
-            problem += (
-                ". If the code still uses the earlier key too, as after a change of order, this is a different call, "
-                "which should be made"
-            )
         if self.lost_tasks:
             problem += ". The run has lost a task. If the stored call was for that task, this one should be made"
         elif any(map(self.follows_failure, passed)):
@@ -297,6 +296,10 @@ class Divergence:
                 ". The stored call doesn't say whether it was made inside another step. If it was, and the code is "
                 "unchanged, this is a different call, which should be made"
             )
+        return problem
+
+    async def _diverge(self, call: Call, passed: Sequence[StoredCall]) -> None:
+        problem = await self._problem(call, passed)
         if passed[0].is_doubtful:
             problem += f". The log doesn't say whether this run or other code made the step {passed[0].name!r}"
             self._warn(call, passed, problem, _DOUBTED)
@@ -367,29 +370,30 @@ class Divergence:
         call.name, call.is_kept, self.asked_s = stored.name, True, asyncio.get_running_loop().time()
 
 
-def _difference(call: Call, stored: StoredCall) -> str:
+def _difference(call: Call, stored: StoredCall) -> tuple[str, str]:
+    """Return how a call differs from a stored one, and a further sentence if that difference may be harmless."""
     if call.label == OTHERS_STEP:
-        return " on another agent, and with another name than it did before"
+        return " on another agent, and with another name than it did before", ""
     if call.label in ADDRESSED and stored.origin.effect not in ("", call.effect):
-        return " for another agent or workflow than before"
+        return " for another agent or workflow than before", ""
     if call.once_per and stored.once_per and stored.label == call.label and not stored.is_redefined:
-        return " for another value of its once_per than before, such as an id from a tool's default_factory"
+        return " for another value of its once_per than before, such as an id from a tool's default_factory", ""
     if stored.lasting and (call.once_per is not None or stored.label != call.label):
-        return f", which may be its stored call of {stored.label} with another name or another once_per"
+        return f", which may be its stored call of {stored.label} with another name or another once_per", ""
     if call.given and stored.origin.given and call_parts(stored.name)[1] == call.digest:
-        return _MIXED_UP if call.given == stored.origin.given else _DISPLACED
+        return _MIXED_UP if call.given == stored.origin.given else _DISPLACED, ""
     if call.label == EDIT_CONTEXT and call.given and stored.origin.given:
-        return _OTHER_EDIT
+        return " with another key or function than before", _IF_REORDERED
     if call.name.startswith(ONCE) or stored.name.startswith(ONCE):
-        return f", which has {'gained' if call.name.startswith(ONCE) else 'lost'} once_per since its stored call"
+        return f", which has {'gained' if call.name.startswith(ONCE) else 'lost'} once_per since its stored call", ""
     if (label := stored.label) != stored_label(call.label):
-        return f", which may be the new name of its stored step {label}"
+        return f", which may be the new name of its stored step {label}", ""
     if stored.origin.identified_by != call.identified_by:
-        return ", whose identified_by has changed since its stored call"
+        return ", whose identified_by has changed since its stored call", ""
     if call.identified_by and stored.origin.effect != call.effect:
-        return " for an agent of another name than before"
+        return " for an agent of another name than before", ""
     if call.identified_by and call.effect != STEP and not stored.origin.has_identity(call.identity):
-        return _OTHER_KEY
+        return " for an agent or graph that is run with another key than before", _IF_REORDERED
     if call.identified_by or call_parts(stored.name)[1] == call.digest:
-        return " at another place than it did before"
-    return " with other arguments than it did before"
+        return " at another place than it did before", ""
+    return " with other arguments than it did before", ""

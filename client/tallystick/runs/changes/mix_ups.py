@@ -11,12 +11,11 @@ from typing import Final
 
 from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origins
-from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, SLEEP, WAIT_FOR, call_name
+from tallystick.runs.identity import EDIT_CONTEXT, EVENT_WAITS, call_name
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
 _COMPARED: Final = 100
-_WAITS: Final = (ASK, RECEIVE, SLEEP, WAIT_FOR, "run.result", "agent.results")
 
 
 class MixUps:
@@ -54,20 +53,23 @@ class MixUps:
             return taken[0]
         return stored if stored and stored.origin.given and self._highest_counts.get(key, 0) > call.count else None
 
-    async def has_shifted_in_step(self, call: Call, stored: StoredCall) -> bool:
-        """A step may read other items when it runs again. Return whether a counted call there has other arguments."""
-        if not (call.caller.scope.inside and call.step and call.step.step.identified_by == ()):
-            return False
+    async def has_other_arguments(self, call: Call, stored: StoredCall) -> bool:
+        """Return whether the stored call is known to have had other arguments. This reads its origin."""
         await self._stored.read_origins(call.label)
         return stored.origin.given not in ("", call.given)
 
+    async def has_shifted_in_step(self, call: Call, stored: StoredCall) -> bool:
+        """A step may read other items when it runs again. Return whether a counted call there has other arguments."""
+        is_counted = bool(call.caller.scope.inside and call.step and call.step.step.identified_by == ())
+        return is_counted and await self.has_other_arguments(call, stored)
+
     async def is_later_edit(self, call: Call, stored: StoredCall) -> bool:
         """Return whether an edit has other values than the stored one, and follows a wait that ended after that."""
-        scope = call.caller.scope
-        if call.label != EDIT_CONTEXT or not 0 < stored.seq < scope.run.replay.newest_outcomes.of_labels(scope, _WAITS):
+        if call.label != EDIT_CONTEXT:
             return False
-        await self._stored.read_origins(call.label)
-        return stored.origin.given not in ("", call.given)
+        scope = call.caller.scope
+        waited_seq = scope.run.replay.newest_outcomes.of_labels(scope, EVENT_WAITS)
+        return 0 < stored.seq < waited_seq and await self.has_other_arguments(call, stored)
 
     async def before(self, call: Call) -> list[StoredCall]:
         """For a new call, return the stored ones that may be its own, though other calls have got their results."""

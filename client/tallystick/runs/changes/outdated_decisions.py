@@ -19,7 +19,7 @@ from tallystick.runs.changes.candidates import ADDRESSED, OF_ADAPTERS, is_of_pro
 from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.changes.lost_questions import SkippedQuestions
 from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement
-from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, WAIT_FOR, function_in, stored_label
+from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, RESULT, RESULTS, WAIT_FOR, function_in, stored_label
 from tallystick.runs.notes import DIVERGED, REPLACED
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 SKIPS_ANSWER: Final = "without having come to a question that a person has answered with something other than yes"
 
 _DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
-_AWAITS_OTHERS: Final = (WAIT_FOR, "run.result", "agent.results", "agent.run")
+_AWAITS_OTHERS: Final = (WAIT_FOR, RESULT, RESULTS, "agent.run")
 
 
 class OutdatedDecisions:

@@ -142,7 +142,7 @@ class AfterError:
             self._skipped.asked.add(call_id)
         if not call.has_outcome:
             return
-        if call.once_given and self._is_skipped_for_once_per(call):
+        if call.once_given and self._had_other_arguments_after_error(call):
             option = "its key" if call.label == EDIT_CONTEXT else "once_per"
             self._notes.warn(NOT_CALLED.format(step=call.label, option=option))
             await self._notes.write()
@@ -157,7 +157,7 @@ class AfterError:
             self._notes.warn(_STALE.format(call.label))
             await self._notes.write()
 
-    def _is_skipped_for_once_per(self, call: Call) -> bool:
+    def _had_other_arguments_after_error(self, call: Call) -> bool:
         has_changed = self._once_given.get(id_of(call.digest, call.count), call.once_given) != call.once_given
         return has_changed and self._notes.follows_retried_failure(call.stored_seq)
 
