@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick.integrations._loop_inputs import LoopInput
+from tallystick.integrations._loops.inputs import LoopInput
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.inserted_turns import approve_all
 from tests.integrations.loop_checks import PROGRAM, replayed

@@ -6,8 +6,9 @@ from functools import partial
 import pytest
 
 import tallystick
-from tallystick.integrations._loops import ONE_ATTEMPT, LoopOptions, open_loop
-from tallystick.integrations._uncounted_calls import _add_trace_processor
+from tallystick.integrations._loops.loop import open_loop
+from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions
+from tallystick.integrations._loops.uncounted_calls import _add_trace_processor
 from tests.integrations.durable_scenario import simulate
 
 MODELS = tallystick.Limit("models", concurrency=1)

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
+from tallystick.integrations._loops.loop import open_loop
+from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.test_run_graph import charge

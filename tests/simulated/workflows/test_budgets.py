@@ -13,7 +13,7 @@ import pytest
 
 import tallystick
 import tallystick.testing
-from tallystick.integrations._loops import LoopOptions
+from tallystick.integrations._loops.options import LoopOptions
 from tallystick_node.api.workflows import WorkflowServicer
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits

@@ -6,7 +6,8 @@ import pytest
 
 import tallystick
 from tallystick import ops
-from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
+from tallystick.integrations._loops.loop import open_loop
+from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs import step_function
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import STEP_LABELS

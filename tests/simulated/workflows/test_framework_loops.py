@@ -8,7 +8,8 @@ from functools import partial
 import pytest
 
 import tallystick
-from tallystick.integrations._loops import ONE_ATTEMPT, LoopOptions, open_loop
+from tallystick.integrations._loops.loop import open_loop
+from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions
 from tallystick.testing import SimCluster
 from tests.simulated.workflows.harness import has_status
 

@@ -6,7 +6,8 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 import tallystick
-from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
+from tallystick.integrations._loops.loop import open_loop
+from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.testing import eventually
 from tests.simulated.workflows.harness import simulated
 from tests.simulated.workflows.test_deploys import is_held, pay, think

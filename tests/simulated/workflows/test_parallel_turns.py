@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
+from tallystick.integrations._loops.loop import open_loop
+from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs.current import CURRENT
 from tallystick.workflows.execution import execution_of
 from tests.simulated.workflows.harness import has_status, simulated

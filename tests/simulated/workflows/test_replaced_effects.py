@@ -6,7 +6,8 @@ from contextlib import contextmanager, nullcontext
 import pytest
 
 import tallystick
-from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
+from tallystick.integrations._loops.loop import open_loop
+from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs.changes import former_calls
 from tallystick.runs.identity import ONCE_PER, STEP_LABELS
 from tests.simulated.workflows.harness import has_status, simulated

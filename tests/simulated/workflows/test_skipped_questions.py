@@ -6,7 +6,8 @@ from contextlib import contextmanager, suppress
 import pytest
 
 import tallystick
-from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
+from tallystick.integrations._loops.loop import open_loop
+from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs.notes import ASKED, Notes
 from tests.simulated.workflows.harness import happened, has_status, simulated
 from tests.simulated.workflows.test_deploys import is_held

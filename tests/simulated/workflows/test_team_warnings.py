@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 import tallystick
-from tallystick.integrations._loops import ONE_ATTEMPT, Loop
+from tallystick.integrations._loops.loop import Loop
+from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs import pitfalls
 from tests.simulated.workflows.harness import simulated
 

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick.integrations._loops import ONE_ATTEMPT, open_loop
+from tallystick.integrations._loops.loop import open_loop
+from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.workflows.hold import HOLD_S
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, simulated
 from tests.simulated.workflows.test_deploys import (

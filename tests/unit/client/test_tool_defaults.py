@@ -5,7 +5,7 @@ from typing import Literal
 import pytest
 from pydantic import BaseModel, Field, create_model
 
-from tallystick.integrations._loop_defaults import ApprovedCall, defaults_of, with_defaults
+from tallystick.integrations._loops.approved_defaults import ApprovedCall, defaults_of, with_defaults
 
 
 class Card(BaseModel):

@@ -17,7 +17,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
 
-from tallystick.integrations._missed_answers import lost_answer_error
+from tallystick.integrations._loops.missed_answers import lost_answer_error
 from tallystick.integrations.langgraph.graph_checks import AFTER_MODEL, checks_text
 from tallystick.integrations.langgraph.graph_shape import Shape, due_nodes, guards_before, shape_of
 from tallystick.integrations.langgraph.interrupts import is_asked_per_call, tools_in

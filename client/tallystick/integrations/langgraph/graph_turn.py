@@ -35,22 +35,20 @@ from tallystick._model.thread_names import owner_mark
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
-from tallystick.integrations._loop_ends import is_cut_for_good
-from tallystick.integrations._loop_inputs import NEW_TURN, LoopInput
-from tallystick.integrations._loops import (
+from tallystick.integrations._loops.ends import is_cut_for_good
+from tallystick.integrations._loops.inputs import NEW_TURN, LoopInput
+from tallystick.integrations._loops.loop import (
     NO_RESULT,
     NOT_MADE,
-    ONE_ATTEMPT,
     UNRELEASED,
     Loop,
-    LoopOptions,
-    Price,
-    StepOptions,
     first_call_name,
     open_loop,
-    outline,
+    with_inherited,
 )
-from tallystick.integrations._missed_answers import lost_answer_error
+from tallystick.integrations._loops.missed_answers import lost_answer_error
+from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions, Price, StepOptions
+from tallystick.integrations._loops.tool_checks import outline
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest, prompt_digest
@@ -205,7 +203,7 @@ async def run_graph(
     chosen = settings.get("thread_id")
     default = agent.name if key is None else f"{agent.name}/{key}"
     thread_id = default if chosen is None else str(chosen)
-    options = LoopOptions(model_calls, tool_calls, price).inheriting()
+    options = with_inherited(LoopOptions(model_calls, tool_calls, price))
     task, prompt = asyncio.current_task(), prompt_digest(input)
     # Under its own name, a renamed graph would begin its turn again.
     with open_loop(

@@ -30,25 +30,16 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
-from tallystick.integrations._cut_calls import PartialUsage
-from tallystick.integrations._loop_ends import is_cut_for_good
-from tallystick.integrations._loops import (
-    HOOK_WARNING,
-    NO_RESULT,
-    REFUSED,
-    UNRELEASED,
-    Loop,
-    LoopOptions,
-    check_skipped_tool,
-    checked_tool,
-    refusal_in,
-    tally,
-    tallying,
-    unsupported,
-)
-from tallystick.integrations._made_defaults import check_defaults, with_first_defaults
-from tallystick.integrations._ported_loops import check_own_reply
-from tallystick.integrations._reply_text import ReplyText
+from tallystick.integrations._loops.cut_calls import PartialUsage
+from tallystick.integrations._loops.ends import is_cut_for_good
+from tallystick.integrations._loops.errors import refusal_in, unsupported
+from tallystick.integrations._loops.loop import NO_RESULT, REFUSED, UNRELEASED, Loop
+from tallystick.integrations._loops.made_defaults import check_defaults, with_first_defaults
+from tallystick.integrations._loops.options import LoopOptions
+from tallystick.integrations._loops.ports import check_own_reply
+from tallystick.integrations._loops.reply_text import ReplyText
+from tallystick.integrations._loops.subagent_usage import tally, tallying
+from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_skipped_tool, checked_tool
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
 from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.values import Suspended

@@ -15,16 +15,11 @@ import agents
 from agents import Agent, RunConfig, Runner, RunResult, RunResultStreaming, RunState, StreamEvent, TResponseInputItem
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 
-from tallystick.integrations._loop_ends import saves_cut_turn
-from tallystick.integrations._loops import (
-    LoopOptions,
-    Price,
-    StepOptions,
-    is_cancelled,
-    open_loop,
-    outline,
-    unsupported,
-)
+from tallystick.integrations._loops.ends import saves_cut_turn
+from tallystick.integrations._loops.errors import is_cancelled, unsupported
+from tallystick.integrations._loops.loop import open_loop, with_inherited
+from tallystick.integrations._loops.options import LoopOptions, Price, StepOptions
+from tallystick.integrations._loops.tool_checks import outline
 from tallystick.integrations.openai_agents._copies import DurableCopies
 from tallystick.integrations.openai_agents._turn_session import TurnSession
 from tallystick.workflows.current_run import current_run
@@ -179,7 +174,7 @@ def _durable(
         raise unsupported(agent.name, "a RunState, a sandbox or an input queue", "Call Runner.run in a step")
     if not isinstance(runner := get_default_agent_runner(), _SubagentRunner):
         set_default_agent_runner(_SubagentRunner(runner))
-    steps, task = steps.inheriting(), asyncio.current_task()
+    steps, task = with_inherited(steps), asyncio.current_task()
     how, context = "run_agent(..., key=...)", options.get("context")
     with open_loop(agent.name, key, how, task=task, prompt=prompt, context=context, options=steps) as loop:
         session_id, model = getattr(options.get("session"), "session_id", None), config.model or agent.model

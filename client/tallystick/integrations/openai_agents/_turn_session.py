@@ -13,7 +13,7 @@ from agents.memory import resolve_session_limit
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.integrations._loops import NO_RESULT, Loop
+from tallystick.integrations._loops.loop import NO_RESULT, Loop
 from tallystick.integrations.openai_agents._saved_turns import SavedTurns
 from tallystick.integrations.openai_agents._sessions import TallystickSession
 from tallystick.runs.pitfalls import warn_once

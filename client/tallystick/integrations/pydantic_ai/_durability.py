@@ -44,14 +44,17 @@ from tallystick._model.json import JSON
 from tallystick._util.shield import shield
 from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import TallystickError
-from tallystick.integrations import _loops
-from tallystick.integrations._late_results import ToolThreads, as_job
-from tallystick.integrations._loop_ends import is_cut_for_good, saves_cut_turn
-from tallystick.integrations._loops import Loop, LoopOptions, Price, StepOptions, checked_tool, open_loop, unsupported
-from tallystick.integrations._made_defaults import check_unknown_defaults, with_first_defaults
-from tallystick.integrations._ported_loops import check_own_reply
-from tallystick.integrations._reply_text import ReplyText
-from tallystick.integrations._uncounted_calls import watching_calls
+from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
+from tallystick.integrations._loops.errors import is_cancelled, unsupported
+from tallystick.integrations._loops.late_results import ToolThreads, as_job
+from tallystick.integrations._loops.loop import DECLINED, REFUSED, UNRELEASED, Loop, open_loop, with_inherited
+from tallystick.integrations._loops.made_defaults import check_unknown_defaults, with_first_defaults
+from tallystick.integrations._loops.options import LoopOptions, Price, StepOptions
+from tallystick.integrations._loops.ports import check_own_reply
+from tallystick.integrations._loops.reply_text import ReplyText
+from tallystick.integrations._loops.subagent_usage import tally, tallying
+from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_skipped_tool, checked_tool, outline
+from tallystick.integrations._loops.uncounted_calls import watching_calls
 from tallystick.integrations.pydantic_ai._checks import (
     has_model_hooks,
     has_output_checks,
@@ -232,14 +235,14 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         around, key = _RUNNING.get(), (ctx.metadata or {}).get(_KEY)
         if (turn := OPEN_TURN.get()) and turn.place:
             turn.place.check_key(self.name, str(key))
-        how, options = f'metadata={{"{_KEY}": ...}}', self._loop_options.inheriting()
+        how, options = f'metadata={{"{_KEY}": ...}}', with_inherited(self._loop_options)
         with open_loop(
             self.name, key, how, task=_CALLER.get(), prompt=ctx.prompt, context=ctx.deps, options=options
         ) as loop:
             _RUNNING.set(running := _AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
             counted = RunUsage(requests=ctx.usage.requests)
             try:
-                with _loops.tallying(ctx.usage, counted.incr):
+                with tallying(ctx.usage, counted.incr):
                     result = await super().wrap_run(ctx, handler=handler)
             except asyncio.CancelledError:
                 running.withdraw_unchecked()
@@ -381,7 +384,7 @@ class _Step:
     async def __call__(self, params: Any, *, config: object = None) -> Any:  # noqa: ARG002 - `options` has it
         ctx = params.ctx if hasattr(params, "ctx") else params.run_context
         kind, codec, loop = self.operation.operation_id, self.operation.result_codec, _loop_of(self.name, ctx)
-        options = loop.options or self.options.inheriting()
+        options = loop.options or with_inherited(self.options)
         place, retry, background = _place(ctx, ctx.tool_call_id), options.model, None
         if is_tool := isinstance(kind, durable.ToolsetCallToolId):
             label, retry = f"tool/{params.name}", options.tool
@@ -389,7 +392,7 @@ class _Step:
             if was_asked and not (ctx.tool_call_approved or loop.has_begun(label, place)):
                 raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.
             if loop.tool_calls.was_refused(label, place):
-                raise ModelRetry(_loops.REFUSED)
+                raise ModelRetry(REFUSED)
             if running := _RUNNING.get():
                 running.tool_places[ctx.tool_call_id] = place
         elif isinstance(kind, durable.ModelRequestId):
@@ -423,7 +426,7 @@ class _Step:
             try:
                 with (
                     durable.durable_unit_scope(),
-                    _loops.tallying(ctx.usage, spent.incr),
+                    tallying(ctx.usage, spent.incr),
                     watched as found,
                     _threads(params),
                 ):
@@ -449,7 +452,7 @@ class _Step:
             if is_tool and "result" in dumped:  # The model sees aliases, which the codec drops.
                 dumped["result"] = _adapter(type(result)).dump_python(result, mode="json", by_alias=True)["result"]
                 if has_tool_hooks(ctx) and repr(codec.load(dumped).result) != repr(result.result):
-                    warn_once(_loops.HOOK_WARNING.format(params.name))
+                    warn_once(HOOK_WARNING.format(params.name))
             return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
 
         keep, blocks = partial(_keep_outcome, _RUNNING.get(), ctx, codec) if is_tool else None, _is_blocking(params)
@@ -464,7 +467,7 @@ class _Step:
                 _restore_requests(loop, ctx)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
         if is_tool and spent is None:
-            _loops.check_skipped_tool(params.name, stored)
+            check_skipped_tool(params.name, stored)
         if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
             ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
             added += skipped
@@ -476,7 +479,7 @@ class _Step:
                 running.has_tool_calls, running.tool_places, running.outcomes = bool(reply.tool_calls), {}, {}
                 if running.text and running.loop is loop and isinstance(kind, durable.ModelRequestId):
                     running.text.add(reply.text or "")
-        _loops.tally(ctx.usage, added)
+        tally(ctx.usage, added)
         return result
 
 
@@ -487,7 +490,7 @@ async def _approve(
     schema = ctx.tools[tool].parameters_json_schema if tool in ctx.tools else {}
     if not await loop.approve(place, tool, arguments, schema, is_blocked=is_blocked):
         text = loop.refusal_text(place)
-        return False if text == _loops.DECLINED else ToolDenied(text)
+        return False if text == DECLINED else ToolDenied(text)
     restored = loop.restored_arguments(place, tool, arguments, schema)
     return ToolApproved(override_args=restored) if restored else True
 
@@ -532,10 +535,10 @@ async def _on_thread(work: Awaitable[Any]) -> Any:
 def _keep_outcome(running: _AgentRun | None, ctx: RunContext[Any], codec: Any, stored: dict[str, Any]) -> None:
     def decode() -> Outcome | None:
         if stored["kind"] in ("model_retry", "tool_failed"):
-            return _loops.UNRELEASED if has_tool_hooks(ctx) else stored["message"], "failed"
+            return UNRELEASED if has_tool_hooks(ctx) else stored["message"], "failed"
         if not stored["kind"].startswith(("tool_return", "tool_content")):
             return None
-        result = _loops.UNRELEASED if has_tool_hooks(ctx) else codec.load(stored).result
+        result = UNRELEASED if has_tool_hooks(ctx) else codec.load(stored).result
         return result.return_value if isinstance(result, ToolReturn) else result, "success"
 
     if running and ctx.tool_call_id:
@@ -596,13 +599,13 @@ async def _complete(turn: OpenTurn, running: _AgentRun) -> None:
     if not ((scope := running.loop.scope) and saves_cut_turn(scope)):
         return
     await running.loop.collect_outcomes()
-    if _loops.is_cancelled(scope):
+    if is_cancelled(scope):
         turn.reply = running.final_reply
         if not scope.inside:
             await cast("Execution", scope.run.execution).cancellation.wait_for_threads(is_cleanup=True)
     for id_, place in running.tool_places.items():
         known, text = running.outcomes.get(id_, lambda: None)(), running.loop.missing_result(place)
-        turn.outcomes[id_] = known or (text, "denied" if text == _loops.DECLINED else "interrupted")
+        turn.outcomes[id_] = known or (text, "denied" if text == DECLINED else "interrupted")
 
 
 def _loop_of(name: str, ctx: RunContext[Any]) -> Loop:
@@ -617,7 +620,7 @@ def _details(ctx: RunContext[Any], messages: list[ModelMessage]) -> list[object]
     said = [getattr(part, "content", None) for message in messages for part in message.parts]
     instructions = [getattr(last, "instructions", None) for last in ctx.messages[-1:]]
     conversation = ctx.conversation_id if OPEN_TURN.get() else None  # Otherwise it may be random.
-    return [said, instructions, ctx.model.model_name, _loops.outline(ctx.deps), conversation]
+    return [said, instructions, ctx.model.model_name, outline(ctx.deps), conversation]
 
 
 def _details_when_saved(ctx: RunContext[Any]) -> Iterator[object]:

@@ -16,7 +16,7 @@ from pydantic_ai.conversation_store import ConversationConflict, ConversationEnt
 from pydantic_ai.messages import ModelMessage
 
 from tallystick._model.digests import digest_of
-from tallystick.integrations._loops import Loop
+from tallystick.integrations._loops.loop import Loop
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, replies_in, save_rest, set_last_cut
 from tallystick.integrations.pydantic_ai._late_turns import depends_on_history
 from tallystick.runs.notes import DIVERGED

@@ -37,7 +37,7 @@ from tallystick._model.names import NAME_CHARS, quote
 from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.integrations._attempts import read_and_write
 from tallystick.integrations._connection import Connected, Connection, Store
-from tallystick.integrations._loops import SCOPES_WITH_LOOPS, model_output_digest
+from tallystick.integrations._loops.loop import SCOPES_WITH_LOOPS, model_output_digest
 from tallystick.integrations._values import pack, unpack, unpack_all
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, save_rest, was_cut
 from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row

@@ -14,8 +14,9 @@ from pydantic_ai import Conversation, capture_run_conversation
 from pydantic_ai.conversation_store import ConversationStore
 from pydantic_ai.messages import ModelMessage, ModelResponse, ToolReturnPart, repair_messages
 
-from tallystick.integrations._loop_ends import saves_cut_turn
-from tallystick.integrations._loops import NO_RESULT, Loop, is_cancelled
+from tallystick.integrations._loops.ends import saves_cut_turn
+from tallystick.integrations._loops.errors import is_cancelled
+from tallystick.integrations._loops.loop import NO_RESULT, Loop
 from tallystick.integrations.pydantic_ai._cut_turns import save_rest
 from tallystick.integrations.pydantic_ai._turn_places import TurnPlace
 from tallystick.integrations.pydantic_ai._unsaved import awaiting_save, withdraw_finished

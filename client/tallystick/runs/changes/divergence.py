@@ -277,7 +277,7 @@ class Divergence:
             left_s = OTHERS_S - quiet_s % OTHERS_S
 
     async def _problem(self, call: Call, passed: Sequence[StoredCall]) -> str:
-        """Describe a new effect, with all facts that help a person to tell whether it repeats a stored one."""
+        """Describe a new effect, with all facts that help a person to judge whether it repeats a stored one."""
         difference, hint = _difference(call, passed[0])
         problem = f"it calls {call.label}{difference}, so that effect may happen twice{hint}"
         if self.first_new not in ("", call.label):

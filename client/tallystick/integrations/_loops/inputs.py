@@ -26,9 +26,9 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.integrations._loop_changes import may_have_handled_error, unasked_steps
-from tallystick.integrations._loop_moves import Displaced, Inputs, Moves
-from tallystick.integrations._loop_series import Series
+from tallystick.integrations._loops.changes import may_have_handled_error, unasked_steps
+from tallystick.integrations._loops.moves import Displaced, Inputs, Moves
+from tallystick.integrations._loops.series import Series
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import repeat_key
 from tallystick.runs.changes.divergence import Decision
@@ -73,7 +73,7 @@ class LoopInput:
 
     Args:
         name: that of its agent.
-        place: its kind, its key and its position, as in `_loop_moves.py`.
+        place: its kind, its key and its position, as in `moves.py`.
         tasks: those whose outcomes can reach its input. The first one runs the agent.
         digests: that of its prompt and context together, and that of its prompt alone.
         check_order: gets a count, a topic and its details, and refuses them if they were stored for another turn.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._rpc.calls import REFUSE_WRITE
-from tallystick.integrations._loops import Loop, first_call_name
+from tallystick.integrations._loops.loop import Loop, first_call_name
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope, outside_runs

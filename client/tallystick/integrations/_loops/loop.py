@@ -1,4 +1,4 @@
-"""What the adapters share that make the loop of a framework's agent durable.
+"""One run of a framework's agent: its model calls, its tool calls and their approvals.
 
 Each call of a loop is a step. Its label, the `id` of its loop and its place in that loop identify it, and nothing else
 is stored beside its result. Open runs find their results by these three, so they are a format.
@@ -8,73 +8,57 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from contextvars import ContextVar
-from dataclasses import dataclass, field, fields, is_dataclass, replace
-from datetime import date
-from enum import Enum
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from itertools import islice
-from numbers import Number
-from pathlib import PurePath
-from random import Random
-from types import SimpleNamespace
-from typing import Any, Final, TypeAlias, TypedDict, cast
-from uuid import UUID
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary, WeakSet
-
-from pydantic import BaseModel
 
 from tallystick._blocking.portal import BorrowedPortal
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
-from tallystick._model.limit import Limit
-from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, Refused
-from tallystick.integrations._late_results import OpenCall, call_blocking, collect_outcomes
-from tallystick.integrations._loop_changes import (
+from tallystick.errors import Invalid
+from tallystick.integrations._loops.approved_defaults import ApprovedCall, Schema, schema_text
+from tallystick.integrations._loops.changes import (
     ToolCalls,
     call_checked,
     check_before_approval,
     check_replaced_steps,
 )
-from tallystick.integrations._loop_defaults import ApprovedCall, Schema, schema_text
-from tallystick.integrations._loop_ends import LoopEnd, ending_in_order, is_cut_for_good
-from tallystick.integrations._loop_inputs import LoopInput
-from tallystick.integrations._loop_races import check_race, take_count
-from tallystick.integrations._loop_series import Series
-from tallystick.integrations._missed_answers import has_open_question
-from tallystick.integrations._moved_keys import has_taken_key
-from tallystick.integrations._ported_loops import PortCheck
-from tallystick.integrations._uncounted_calls import note_durable_loop, setting, watching_calls
+from tallystick.integrations._loops.ends import LoopEnd, ending_in_order, is_cut_for_good
+from tallystick.integrations._loops.inputs import LoopInput
+from tallystick.integrations._loops.late_results import OpenCall, call_blocking, collect_outcomes
+from tallystick.integrations._loops.moved_keys import has_taken_key
+from tallystick.integrations._loops.options import (
+    ONE_ATTEMPT,
+    LoopOptions,
+)
+from tallystick.integrations._loops.ports import PortCheck
+from tallystick.integrations._loops.races import check_race, take_count
+from tallystick.integrations._loops.series import Series
+from tallystick.integrations._loops.tool_checks import (
+    outline,
+)
+from tallystick.integrations._loops.uncounted_calls import note_durable_loop, watching_calls
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import APPROVAL, is_of_program
-from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS, OWN_COUNTS
+from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.dry_runs import is_dry_run
-from tallystick.runs.http_errors import is_rejection
 from tallystick.runs.identity import call_digest, call_name, call_parts
-from tallystick.runs.limits.step_limit import StepLimit
 from tallystick.runs.notes import BEGUN, DIVERGED, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
 from tallystick.runs.races.contestants import contestants_in, contestants_of
-from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
+from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope
-from tallystick.runs.step_clock import StepClock
 from tallystick.runs.step_function import step_function
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import POOL_TASK, PoolTask
 from tallystick.runs.unsaved_turns import UnsavedTurn
-from tallystick.workflows.emit import emit, usage
+from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import execution_of
 
-Price: TypeAlias = Mapping[str, float] | Callable[[str, int, int], float]
-"""The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars for one call
-from the model's name and those two counts."""
-
-ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
-HOOK_WARNING: Final = "hooks get the result of the tool {!r} as stored JSON or text, not as its object. Return JSON"
 REFUSED: Final = "This tool call was refused, and has not been made."
 DECLINED: Final = "A person has declined this tool call."
 DECLINED_REPEAT: Final = "A person has declined to repeat this tool call. Its effect may already have happened."
@@ -82,122 +66,11 @@ NO_RESULT: Final = "The turn ended before this call had a result. Its effect may
 NOT_MADE: Final = "The turn ended before this call could begin, so it has not been made."
 UNRELEASED: Final = "This call has finished, but the turn ended before its result was released."
 
-_CHANGED_CONTEXT: Final = "tallystick_changed_context"
-_CONTEXT_WARNING: Final = (
-    "the agent's context or dependencies have changed during the tool {!r}. A replay skips a finished "
-    "tool, so its change is gone after an approval or a restart. Return the data, or write it to the state"
-)
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
-_MILLION: Final = 1_000_000
-_NO_TOKENS: Final = (
-    "has reported no tokens. If it streams, let its client ask for them, with stream_usage=True in LangChain or "
-    "include_usage=True in OpenAI's SDKs"
-)
-_OF_LIMIT: Final = ("limit", "limit_key", "limit_units")
-_OUTLINED_VALUES: Final = 2000
-_SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)
 
-_TALLIES: Final[ContextVar[tuple[tuple[object, Callable[[Any], None]], ...]]] = ContextVar(
-    "tallystick_tool_usage", default=()
-)
-"""For each tool around the code, its agent's usage, and a function that counts what subagents add to it."""
 SCOPES_WITH_LOOPS: Final[WeakSet[Scope]] = WeakSet()
 _open_loops: Final[set[tuple[Scope, str]]] = set()
 _series: Final[WeakKeyDictionary[Scope, dict[str, Series]]] = WeakKeyDictionary()
-
-
-class StepOptions(TypedDict, total=False):
-    """The options of `tallystick.step` that an adapter takes for model calls and for tool calls.
-
-    As with nested steps, the innermost call's `attempts` win. A subagent's failed model call gets only those in
-    `model_calls`, and doesn't make the tool around it run again.
-    """
-
-    attempts: int
-    retry_on: RetryOn
-    backoff: Backoff
-    timeout_s: float
-    limit: Limit
-    limit_key: Callable[[], object]
-    limit_units: Callable[[], float] | float
-
-
-class _ModelRetries(RetryPolicy):
-    """Unless `retry_on` says otherwise, a request that the provider has rejected isn't sent again."""
-
-    def pause_s(self, error: Exception, attempt: int, rng: Random) -> float | None:
-        return None if self.retry_on is None and is_rejection(error) else super().pause_s(error, attempt, rng)
-
-
-class LoopOptions:
-    """The checked options of an adapter."""
-
-    def __init__(self, model_calls: StepOptions | None, tool_calls: StepOptions | None, price: Price | None) -> None:
-        self.model: Final = _policy("model_calls", model_calls or {}, _ModelRetries())
-        for_tools = RetryPolicy() if "retry_on" in (tool_calls or {}) else ONE_ATTEMPT
-        self.tool: Final = _policy("tool_calls", tool_calls or {}, for_tools)
-        rates = price if isinstance(price, Mapping) else {}
-        has_rates = rates.keys() == {"input_tokens", "output_tokens"}
-        if not (price is None or callable(price) or (has_rates and {*map(type, rates.values())} <= {int, float})):
-            raise Invalid(
-                'price must be a function, or the dollars for a million tokens, as in {"input_tokens": 3, '
-                '"output_tokens": 15}',
-                metadata={"field": "price"},
-            )
-        self.price: Final[Price | None] = price
-        self._given: tuple[StepOptions, StepOptions] = model_calls or {}, tool_calls or {}
-
-    def inheriting(self) -> LoopOptions:
-        """Return these options, completed with those of the agent in whose loop the caller runs."""
-        for loop in cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get()[-1:]):
-            if loop.options and loop.scope and loop.scope.run is _scope().run:
-                return loop.options.for_subagent(*self._given, self.price)
-        return self
-
-    def for_subagent(self, model_calls: StepOptions, tool_calls: StepOptions, price: Price | None) -> LoopOptions:
-        """Return the options of a subagent that sets the given ones."""
-        model, tool = self._given
-        return LoopOptions(_merged(model, model_calls), _merged(tool, tool_calls), price or self.price)
-
-    @setting(OWN_COUNTS, ())
-    def report(self, model: str, input_tokens: int, output_tokens: int, *, is_cut: bool = False) -> None:
-        """Add one model call to the usage of the current step. Raises `Invalid` if a budget can't count it."""
-        unknown: dict[str, str] = {}
-        scope = (current.run.payer or current) if (current := CURRENT.get()) else None
-        if has_tokens := input_tokens or output_tokens:
-            usage(input_tokens=input_tokens, output_tokens=output_tokens)
-        else:
-            unknown = dict.fromkeys(("input_tokens", "output_tokens"), _NO_TOKENS)
-        if (price := self.price) is None:
-            unknown["dollars"] = "has no price. Pass price= to its adapter, with zeros if the model is free"
-        elif (dollars := _dollars(price, model, input_tokens, output_tokens)) or has_tokens:
-            usage(dollars=dollars)
-        elif _dollars(price, model, _MILLION, _MILLION):  # A free model needs no counts.
-            unknown["dollars"] = _NO_TOKENS
-            if not is_cut:
-                (scope.run.warn if scope else warn_once)(f"the model {model!r} {_NO_TOKENS}")
-        execution = execution_of(scope) if scope else None
-        for name, why in unknown.items():
-            if execution and name in execution.budgeted:
-                text = f"the budget for {name} can't count a call, since the model {model!r} {why}"
-                raise Invalid(text, metadata={"field": "budget"})
-
-
-def _merged(outer: StepOptions, own: StepOptions) -> StepOptions:
-    """A key and units belong to their limit, so another limit doesn't inherit them."""
-    dropped = _OF_LIMIT if own.get("limit", outer.get("limit")) != outer.get("limit") else ()
-    return cast("StepOptions", {**{name: value for name, value in outer.items() if name not in dropped}, **own})
-
-
-def _dollars(price: Price, model: str, input_tokens: int, output_tokens: int) -> float:
-    if not callable(price):
-        return (input_tokens * price["input_tokens"] + output_tokens * price["output_tokens"]) / _MILLION
-    try:
-        return float(price(model, input_tokens, output_tokens))
-    except Exception as error:  # As any other error, it would have the model called and paid again.
-        raise Invalid(
-            f"the function in price has failed for the model {model!r}", metadata={"field": "price"}
-        ) from error
 
 
 @dataclass(frozen=True, eq=False)
@@ -533,6 +406,14 @@ class Loop:
         return "" if is_made_again else name
 
 
+def with_inherited(options: LoopOptions) -> LoopOptions:
+    """Return an agent's options, completed with those of the agent in whose loop the caller runs."""
+    for loop in cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get()[-1:]):
+        if loop.options and loop.scope and loop.scope.run is _scope().run:
+            return loop.options.for_subagent(*options.given, options.price)
+    return options
+
+
 def model_output_digest(value: object) -> str:
     """Return a digest of what a model has sent, or "" for None. `digest_of` would refuse some, such as huge numbers."""
     return "" if value is None else digest_of(json.dumps(value, sort_keys=True, default=str))
@@ -653,109 +534,6 @@ def open_loop(
         FRAMEWORK_LOOPS.set(around)  # A token would be refused if the garbage collector closes the coroutine.
 
 
-@contextmanager
-def tallying(shared: object, count: Callable[[Any], None]) -> Iterator[None]:
-    """Pass to `count` what subagents in the block add to an agent's usage. A replay skips them, but needs the sum."""
-    with setting(_TALLIES, (*_TALLIES.get(), (shared, count))):
-        yield
-
-
-def tally(shared: object, added: object) -> None:
-    """Report to the tools around the caller that something was added to an agent's usage."""
-    for each, count in _TALLIES.get():
-        if each is shared:
-            count(added)
-
-
-class _PermitWatch(StepClock):
-    """Stands in for a tool's clock, if it has one, since each wait for a permit stops the clocks around it."""
-
-    def __init__(self, clock: StepClock | None) -> None:
-        super().__init__(0, lambda _left_s: None, stops_for_questions=True)
-        self._clock, self.has_waited = clock, False
-
-    @contextmanager
-    def stopped(self, *, restarts: bool = False) -> Iterator[None]:
-        self.has_waited |= not restarts  # Only a question restarts a clock.
-        with self._clock.stopped(restarts=restarts) if self._clock else nullcontext():
-            yield
-
-
-@contextmanager
-def checked_tool(name: str, context: object, timeout_s: float | None) -> Iterator[dict[str, bool]]:
-    """Warn if the agent's context changes during a tool, or if the framework's timeout counts one of its waits.
-
-    The caller stores the yielded dict with the tool's result, for `check_skipped_tool`.
-    """
-    scope, before, found = _scope(), outline(context), dict[str, bool]()
-    began_s = scope.run.loop.time()
-    scope.clock = watch = _PermitWatch(scope.clock)
-    yield found
-    if outline(context) != before:
-        found[_CHANGED_CONTEXT] = True
-        warn_once(_CONTEXT_WARNING.format(name))
-    is_late = timeout_s is not None and scope.run.loop.time() >= began_s + timeout_s
-    if is_late and ((asks := has_open_question(scope)) or watch.has_waited):
-        when = "before its question was answered" if asks else "and has counted its wait for a permit of a limit"
-        scope.run.warn(
-            f"the framework's timeout has ended the tool {name!r} {when}. "
-            'Use tool_calls={"timeout_s": ...} instead, which leaves out the waits for people and permits'
-        )
-
-
-def check_skipped_tool(name: str, stored: Mapping[str, object]) -> None:
-    """Give the run a warning if a replay has skipped a tool during which the agent's context had changed."""
-    if _CHANGED_CONTEXT in stored:
-        _scope().run.warn(_CONTEXT_WARNING.format(name))
-
-
-def outline(context: object) -> list[str]:
-    """Describe the plain data in an agent's context or dependencies, from the top down. Connections aren't entered."""
-    values, found = [getattr(context, "__dict__", context)], []
-    for value in values:
-        is_record = is_dataclass(value) or isinstance(value, BaseModel | SimpleNamespace)
-        data = getattr(value, "__dict__", value) if is_record else value
-        if is_dataclass(data):  # It has slots.
-            data = [getattr(data, each.name, None) for each in fields(data)]
-        if isinstance(data, dict | list | tuple | set | deque):
-            found.append(f"{len(data)} items")
-            if not isinstance(data, set):  # Its order differs between processes.
-                parts = data.items() if isinstance(data, dict) else data
-                values.extend(islice(parts, _OUTLINED_VALUES - len(values)))
-        else:
-            found.append(str(data) if isinstance(data, _SCALARS) else type(data).__name__)
-    return found
-
-
-def is_cancelled(scope: Scope | None) -> bool:
-    """Return whether a `CancelledError` stands for the run's cancel, and not for a suspension or a worker's end."""
-    execution = execution_of(scope) if scope else None
-    return execution is not None and execution.cancellation.is_delivered and not execution.suspension.over.done()
-
-
-def refusal_in(error: BaseException | None) -> Refused | None:
-    """Return Tallystick's refusal of the program that has caused a tool's error. A subagent may have wrapped it."""
-    seen = set()
-    while error is not None and id(error) not in seen:
-        if isinstance(error, Refused) and (isinstance(error, Invalid | Denied | QuotaExceeded) or ends_turn(error)):
-            return error
-        seen.add(id(error))
-        error = error.__cause__
-    return None
-
-
-def ends_turn(refusal: Refused) -> bool:
-    """Return whether a refusal concerns a loop, a limit or a budget, so that no model could do anything about it."""
-    if isinstance(refusal, Conflict):
-        return refusal.reason is Reason.RUN_CIRCLE
-    return "loop" in refusal.metadata or refusal.metadata.get("field") in ("budget", "price", "rate", "limit_key")
-
-
-def unsupported(name: str, what: str, remedy: str) -> Invalid:
-    """Return the error for something whose work a replay would repeat."""
-    return Invalid(f"agent {name!r} cannot be made durable with {what}. {remedy}", metadata={"loop": name})
-
-
 def _blocking_agent(portal: BorrowedPortal, parent: PoolTask) -> object:
     from tallystick._blocking.twins import SyncAgent  # It is slow to import, and async tools don't need it.
 
@@ -768,19 +546,6 @@ def _blocking_agent(portal: BorrowedPortal, parent: PoolTask) -> object:
 
 def _scope() -> Scope:
     return cast("Scope", CURRENT.get())
-
-
-def _policy(field: str, options: StepOptions, default: RetryPolicy) -> RetryPolicy:
-    if not options.keys() <= StepOptions.__optional_keys__:
-        known = "attempts, retry_on, backoff, timeout_s, limit, limit_key and limit_units"
-        raise Invalid(f"{field} takes only {known}", metadata={"field": field})
-    given: dict[str, Any] = dict(options)
-    shared, key, units = (given.pop(name, None) for name in _OF_LIMIT)
-    limit = StepLimit(shared, key, units, is_shared=True) if shared or key or units else None
-    policy = replace(default, **given, limit=limit)
-    if problem := policy.problem() or (policy.limit and policy.limit.problem(())):
-        raise Invalid(f"{field} {problem}", metadata={"field": field})
-    return policy
 
 
 async def _call(loop: JSON, place: JSON, body: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ARG001 - they identify it

@@ -9,9 +9,9 @@ from functools import cached_property
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
-from tallystick.integrations._missed_answers import MissedAnswers
-from tallystick.integrations._moved_keys import check_first_key
-from tallystick.integrations._ported_loops import PortCheck
+from tallystick.integrations._loops.missed_answers import MissedAnswers
+from tallystick.integrations._loops.moved_keys import check_first_key
+from tallystick.integrations._loops.ports import PortCheck
 from tallystick.runs.changes.candidates import APPROVAL, CANDIDATES, is_of_program
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import STEP_LABELS, call_digest, call_name

@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
-from tallystick.integrations._loop_races import loops_of_other_races
+from tallystick.integrations._loops.races import loops_of_other_races
 from tallystick.runs.call import Call
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import STEP_LABELS

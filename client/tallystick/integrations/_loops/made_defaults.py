@@ -19,8 +19,8 @@ from pydantic.json_schema import GenerateJsonSchema
 from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.integrations._loop_defaults import Schema, omits_marked_field, unstated_defaults
-from tallystick.integrations._loops import Loop, model_output_digest
+from tallystick.integrations._loops.approved_defaults import Schema, omits_marked_field, unstated_defaults
+from tallystick.integrations._loops.loop import Loop, model_output_digest
 from tallystick.runs.notes import DEFAULTS
 from tallystick.runs.scope import Scope
 from tallystick.runs.shapes import marked_like

@@ -8,7 +8,7 @@ from typing import Any
 from weakref import ref
 
 from tallystick._model.digests import digest_of
-from tallystick.integrations._loop_moves import Moves
+from tallystick.integrations._loops.moves import Moves
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.races.contestants import Contestant
 from tallystick.runs.scope import Scope

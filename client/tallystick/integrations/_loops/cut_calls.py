@@ -11,8 +11,8 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid, TallystickError
-from tallystick.integrations._loops import LoopOptions
-from tallystick.integrations._uncounted_calls import has_model_budget
+from tallystick.integrations._loops.options import LoopOptions
+from tallystick.integrations._loops.uncounted_calls import has_model_budget
 from tallystick.runs.current import CURRENT
 from tallystick.runs.log import BEGIN_AFTER_S
 from tallystick.runs.notes import BEGUN

@@ -1,0 +1,36 @@
+"""Distinguish the errors that end a turn from those that its model gets to see."""
+
+from __future__ import annotations
+
+from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, Refused
+from tallystick.runs.scope import Scope
+from tallystick.workflows.execution import execution_of
+
+
+def is_cancelled(scope: Scope | None) -> bool:
+    """Return whether a `CancelledError` stands for the run's cancel, and not for a suspension or a worker's end."""
+    execution = execution_of(scope) if scope else None
+    return execution is not None and execution.cancellation.is_delivered and not execution.suspension.over.done()
+
+
+def refusal_in(error: BaseException | None) -> Refused | None:
+    """Return Tallystick's refusal of the program that has caused a tool's error. A subagent may have wrapped it."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        if isinstance(error, Refused) and (isinstance(error, Invalid | Denied | QuotaExceeded) or ends_turn(error)):
+            return error
+        seen.add(id(error))
+        error = error.__cause__
+    return None
+
+
+def ends_turn(refusal: Refused) -> bool:
+    """Return whether a refusal concerns a loop, a limit or a budget, so that no model could do anything about it."""
+    if isinstance(refusal, Conflict):
+        return refusal.reason is Reason.RUN_CIRCLE
+    return "loop" in refusal.metadata or refusal.metadata.get("field") in ("budget", "price", "rate", "limit_key")
+
+
+def unsupported(name: str, what: str, remedy: str) -> Invalid:
+    """Return the error for something whose work a replay would repeat."""
+    return Invalid(f"agent {name!r} cannot be made durable with {what}. {remedy}", metadata={"loop": name})

@@ -1,0 +1,131 @@
+"""The options of an adapter: the attempts and limits of its calls, and the price of its model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from random import Random
+from typing import Any, Final, TypeAlias, TypedDict, cast
+
+from tallystick._model.limit import Limit
+from tallystick.errors import Invalid
+from tallystick.integrations._loops.uncounted_calls import setting
+from tallystick.runs.current import CURRENT, OWN_COUNTS
+from tallystick.runs.http_errors import is_rejection
+from tallystick.runs.limits.step_limit import StepLimit
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
+from tallystick.workflows.emit import usage
+from tallystick.workflows.execution import execution_of
+
+Price: TypeAlias = Mapping[str, float] | Callable[[str, int, int], float]
+"""The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars for one call
+from the model's name and those two counts."""
+
+ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
+_MILLION: Final = 1_000_000
+_NO_TOKENS: Final = (
+    "has reported no tokens. If it streams, let its client ask for them, with stream_usage=True in LangChain or "
+    "include_usage=True in OpenAI's SDKs"
+)
+_OF_LIMIT: Final = ("limit", "limit_key", "limit_units")
+
+
+class StepOptions(TypedDict, total=False):
+    """The options of `tallystick.step` that an adapter takes for model calls and for tool calls.
+
+    As with nested steps, the innermost call's `attempts` win. A subagent's failed model call gets only those in
+    `model_calls`, and doesn't make the tool around it run again.
+    """
+
+    attempts: int
+    retry_on: RetryOn
+    backoff: Backoff
+    timeout_s: float
+    limit: Limit
+    limit_key: Callable[[], object]
+    limit_units: Callable[[], float] | float
+
+
+class _ModelRetries(RetryPolicy):
+    """Unless `retry_on` says otherwise, a request that the provider has rejected isn't sent again."""
+
+    def pause_s(self, error: Exception, attempt: int, rng: Random) -> float | None:
+        return None if self.retry_on is None and is_rejection(error) else super().pause_s(error, attempt, rng)
+
+
+class LoopOptions:
+    """The checked options of an adapter."""
+
+    def __init__(self, model_calls: StepOptions | None, tool_calls: StepOptions | None, price: Price | None) -> None:
+        self.model: Final = _policy("model_calls", model_calls or {}, _ModelRetries())
+        for_tools = RetryPolicy() if "retry_on" in (tool_calls or {}) else ONE_ATTEMPT
+        self.tool: Final = _policy("tool_calls", tool_calls or {}, for_tools)
+        rates = price if isinstance(price, Mapping) else {}
+        has_rates = rates.keys() == {"input_tokens", "output_tokens"}
+        if not (price is None or callable(price) or (has_rates and {*map(type, rates.values())} <= {int, float})):
+            raise Invalid(
+                'price must be a function, or the dollars for a million tokens, as in {"input_tokens": 3, '
+                '"output_tokens": 15}',
+                metadata={"field": "price"},
+            )
+        self.price: Final[Price | None] = price
+        self.given: tuple[StepOptions, StepOptions] = model_calls or {}, tool_calls or {}
+
+    def for_subagent(self, model_calls: StepOptions, tool_calls: StepOptions, price: Price | None) -> LoopOptions:
+        """Return the options of a subagent that sets the given ones."""
+        model, tool = self.given
+        return LoopOptions(_merged(model, model_calls), _merged(tool, tool_calls), price or self.price)
+
+    @setting(OWN_COUNTS, ())
+    def report(self, model: str, input_tokens: int, output_tokens: int, *, is_cut: bool = False) -> None:
+        """Add one model call to the usage of the current step. Raises `Invalid` if a budget can't count it."""
+        unknown: dict[str, str] = {}
+        scope = (current.run.payer or current) if (current := CURRENT.get()) else None
+        if has_tokens := input_tokens or output_tokens:
+            usage(input_tokens=input_tokens, output_tokens=output_tokens)
+        else:
+            unknown = dict.fromkeys(("input_tokens", "output_tokens"), _NO_TOKENS)
+        if (price := self.price) is None:
+            unknown["dollars"] = "has no price. Pass price= to its adapter, with zeros if the model is free"
+        elif (dollars := _dollars(price, model, input_tokens, output_tokens)) or has_tokens:
+            usage(dollars=dollars)
+        elif _dollars(price, model, _MILLION, _MILLION):  # A free model needs no counts.
+            unknown["dollars"] = _NO_TOKENS
+            if not is_cut:
+                (scope.run.warn if scope else warn_once)(f"the model {model!r} {_NO_TOKENS}")
+        execution = execution_of(scope) if scope else None
+        for name, why in unknown.items():
+            if execution and name in execution.budgeted:
+                text = f"the budget for {name} can't count a call, since the model {model!r} {why}"
+                raise Invalid(text, metadata={"field": "budget"})
+
+
+def _merged(outer: StepOptions, own: StepOptions) -> StepOptions:
+    """A key and units belong to their limit, so another limit doesn't inherit them."""
+    dropped = _OF_LIMIT if own.get("limit", outer.get("limit")) != outer.get("limit") else ()
+    return cast("StepOptions", {**{name: value for name, value in outer.items() if name not in dropped}, **own})
+
+
+def _dollars(price: Price, model: str, input_tokens: int, output_tokens: int) -> float:
+    if not callable(price):
+        return (input_tokens * price["input_tokens"] + output_tokens * price["output_tokens"]) / _MILLION
+    try:
+        return float(price(model, input_tokens, output_tokens))
+    except Exception as error:  # As any other error, it would have the model called and paid again.
+        raise Invalid(
+            f"the function in price has failed for the model {model!r}", metadata={"field": "price"}
+        ) from error
+
+
+def _policy(field: str, options: StepOptions, default: RetryPolicy) -> RetryPolicy:
+    if not options.keys() <= StepOptions.__optional_keys__:
+        known = "attempts, retry_on, backoff, timeout_s, limit, limit_key and limit_units"
+        raise Invalid(f"{field} takes only {known}", metadata={"field": field})
+    given: dict[str, Any] = dict(options)
+    shared, key, units = (given.pop(name, None) for name in _OF_LIMIT)
+    limit = StepLimit(shared, key, units, is_shared=True) if shared or key or units else None
+    policy = replace(default, **given, limit=limit)
+    if problem := policy.problem() or (policy.limit and policy.limit.problem(())):
+        raise Invalid(f"{field} {problem}", metadata={"field": field})
+    return policy
