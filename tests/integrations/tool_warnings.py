@@ -8,6 +8,8 @@ import tallystick
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.loop_checks import PROGRAM, execute, replayed, take_time
 from tests.integrations.subagent_limits import ONE
+from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.test_deploys import is_held
 
 
 @tallystick.step(limit=ONE)
@@ -32,6 +34,42 @@ class ToolWarnings:
 
         execute(body)
         assert ["during the tool 'add'" in each for each in PROGRAM["warnings"]] == [True] * len(items)
+
+    @pytest.mark.parametrize("ending", ["repeat", "cancel"])
+    def test_a_strict_run_is_held_before_a_tool_gets_a_context_without_such_a_change(self, ending):
+        async def scenario(_cluster, client):
+            async with client.worker(replayed):
+                run = await client.agent("ann").start(replayed)
+                await is_held(run)
+                assert "the finished tool 'add'" in (await anext(client.questions(holds=True))).value
+                assert charged == []
+                await (run.cancel() if ending == "cancel" else run.resolve("repeat"))
+                await has_status(run, "cancelled" if ending == "cancel" else "done")
+
+        charged = []
+        PROGRAM["body"] = self._shopping(charged, second_context=lambda cart: cart)
+        simulate(scenario)
+        assert charged == ([[]] if ending == "repeat" else [])
+
+    def test_a_lost_change_does_not_hold_a_turn_with_another_context(self):
+        execute(self._shopping(charged := [], second_context=lambda _cart: ["other"]))
+        assert len(charged) == 1
+
+    def _shopping(self, charged, second_context):
+        async def body(agent):
+            cart = []
+
+            async def add() -> None:
+                cart.append(30)
+
+            async def charge() -> None:
+                charged.append(cart)
+
+            await self.call(add, cart)
+            await agent.sleep(60)
+            await self.call(charge, second_context(cart))
+
+        return body
 
     @pytest.mark.parametrize("is_answered", [False, True])
     def test_a_timeout_warns_if_it_cuts_off_a_question(self, is_answered):

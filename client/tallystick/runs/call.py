@@ -37,6 +37,7 @@ class Call:
         once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
         once_given: for a step with `once_per` or an edit with a key, the digest of all its arguments.
         is_limited, is_exclusive: it is a step with a limit, or enters a block whose limit has a concurrency.
+        remedy: what a person can do instead of `repeat`, if it is held and has no stored call to keep.
         after_seq: where the newest of the stored results ended that its task has got before it.
         count: distinguishes it from equal calls.
         key: that of its notes. Each wait for one question has its own.
@@ -76,6 +77,7 @@ class Call:
     once_given: str = ""
     is_limited: bool = False
     is_exclusive: bool = False
+    remedy: str = "Undo the last deploy"
 
     after_seq: int = 0
     count: int = 0

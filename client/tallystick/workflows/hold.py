@@ -257,7 +257,7 @@ class Hold:
                 f"`{command} repeat`. With `{keep}` in place of `repeat`, the answer counts for the new result too"
             )
         if not any(each.can_be_kept for each in passed):
-            return f"in its replay {problem}. Undo the last deploy, or make the call with `{command} repeat`"
+            return f"in its replay {problem}. {call.remedy}, or make the call with `{command} repeat`"
         if not can_keep and not call.label.startswith(CHILD):
             return (
                 f"in its replay {problem}. The stored call can't be kept, since its turn had another key and another "

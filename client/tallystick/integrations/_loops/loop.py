@@ -38,6 +38,7 @@ from tallystick.integrations._loops.ports import PortCheck
 from tallystick.integrations._loops.races import check_race, take_count
 from tallystick.integrations._loops.series import Series
 from tallystick.integrations._loops.tool_checks import (
+    check_context,
     outline,
 )
 from tallystick.integrations._loops.uncounted_calls import note_durable_loop, watching_calls
@@ -45,8 +46,9 @@ from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import APPROVAL, is_of_program
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.dry_runs import is_dry_run
+from tallystick.runs.equal_questions import call_key
 from tallystick.runs.identity import call_digest, call_name, call_parts
-from tallystick.runs.notes import BEGUN, DIVERGED, KEPT
+from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
 from tallystick.runs.races.contestants import contestants_in, contestants_of
@@ -130,6 +132,7 @@ class Loop:
         may_suspend: bool = False,
         is_tool: bool = False,
         arguments: object = None,
+        context: object = None,
         is_effect: bool = False,
         only_asks: bool = False,
         is_blocking: bool = False,
@@ -142,6 +145,7 @@ class Loop:
             may_suspend: a wait in `body` suspends the run, and `body` then runs again from its top.
             is_tool: `body` calls a tool, which may have effects and may suspend the run.
             arguments: those that the model has chosen for that tool.
+            context: what that tool gets from the program, such as dependencies.
             is_effect: the call stands for later effects, so a replay is checked here as it is before a tool.
             only_asks: `body` asks a question for the framework, and does nothing else.
             is_blocking: the tool is a plain function, which may finish after the run's cancel.
@@ -160,6 +164,8 @@ class Loop:
             await check_replaced_steps(outer, self.name, has_key=bool(cast("list[JSON]", self.id)[1]))
         if self.port_check and (is_tool or is_effect):
             await self.port_check.before_effect(label, is_stored=self.has_begun(label, place))
+        if is_tool and outer.run.replay.divergence.lost_changes and not self._replays_outcome(label, place):
+            await check_context(outer, label, context)
         self._labels.add(label)
         if self.options and self.options.price is None and (paying := execution_of(outer)):
             paying.unpriced_calls.add(label)
@@ -346,6 +352,12 @@ class Loop:
         digest = call_digest(label, scope.inside, {"loop": self.id, "place": place})
         name = call_name(scope.run.name, label, digest, scope.counts.lowest_free(digest))
         return scope.run.replay.has_result(name) and not (self.end and self.end.is_made_again(name))
+
+    def _replays_outcome(self, label: str, place: JSON) -> bool:
+        scope = _scope()
+        digest = call_digest(label, scope.inside, {"loop": self.id, "place": place})
+        failure = scope.run.replay.notes.get(FAILURE, call_key(digest, scope.counts.lowest_free(digest), 1))
+        return failure is not None or self.replays_result(label, place)
 
     async def approve(
         self,

@@ -345,10 +345,12 @@ class DurableCopies:
             set_output(UNRELEASED if tool.tool_output_guardrails else stored.get("output", stored.get("final")))
 
         call = partial(self.loop.call, is_tool=True, is_blocking=_is_blocking(tool), on_outcome=fill_in)
-        stored = await self._in_tool(call(f"tool/{tool.name}", place, attempt, retry, arguments=chosen))
+        stored = await self._in_tool(
+            call(f"tool/{tool.name}", place, attempt, retry, arguments=chosen, context=context.context)
+        )
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if spent is None:
-            check_skipped_tool(tool.name, stored)
+            check_skipped_tool(tool.name, context.context, stored)
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
             context.usage.add(skipped := deserialize_usage(stored["usage"]))
             tally(context.usage, skipped)

@@ -460,14 +460,14 @@ class _Step:
         chosen = next((each.args_as_dict() for each in calls if each.tool_call_id == ctx.tool_call_id), None)
         turn = loop.given.count if loop.given else 0
         call = partial(loop.call, is_tool=is_tool, arguments=chosen, is_blocking=blocks, background=background)
-        stored = await call(label, place, attempt, retry, on_outcome=keep)
+        stored = await call(label, place, attempt, retry, context=ctx.deps, on_outcome=keep)
         if isinstance(kind, durable.ModelRequestId):
             check_own_reply(self.name, stored, is_openai=False)
             if loop.given and loop.given.count != turn:  # The requests have got the times of another turn.
                 _restore_requests(loop, ctx)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
         if is_tool and spent is None:
-            check_skipped_tool(params.name, stored)
+            check_skipped_tool(params.name, ctx.deps, stored)
         if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
             ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
             added += skipped
