@@ -630,7 +630,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         info.unreported.extend(budgets.unreported(rows, run))
         if run.cancel is records.Cancel.BUDGET:  # Older clients know neither of these two reasons.
             info.cancel = pb.RUN_CANCEL_REQUESTED
-            info.cancel_detail = budgets.why_stopped(rows, run) or "an ancestor's budget ran out"
+            info.cancel_detail = budgets.why_stopped(rows, run) or "an ancestor was deleted, or its budget ran out"
         elif run.cancel is records.Cancel.REPLACED:
             info.cancel, info.cancel_detail = pb.RUN_CANCEL_INTERRUPTED, "a later run replaced it"
         for which in texts:
