@@ -53,6 +53,7 @@ WAIT_FOR: Final = "agent.wait_for"
 LIMIT: Final = "agent.limit"
 EDIT_CONTEXT: Final = "agent.edit_context"
 READ_CONTEXT: Final = "agent.read_context"
+READS: Final = frozenset({"agent.read", READ_CONTEXT, "run.status"})
 RESULT: Final = "run.result"
 RESULTS: Final = "agent.results"
 EVENT_WAITS: Final = frozenset({ASK, RECEIVE, SLEEP, WAIT_FOR, RESULT, RESULTS})

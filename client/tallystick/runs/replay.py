@@ -52,6 +52,7 @@ from tallystick.runs.identity import (
     LIMIT,
     NAMED_STEP,
     ONCE,
+    READS,
     call_name,
     call_parts,
     classes_in,
@@ -294,6 +295,8 @@ class Replay:
                 await self._check_new_effect(call)
             elif call.given or self.divergence.kept:
                 await self.divergence.check_result_is_own(call)
+            if call.label in READS and call.has_outcome:
+                await self.divergence.check_read(call)
             if call.step and call.step.step.on_admitted:
                 call.step.step.on_admitted()
             if self.has_races:

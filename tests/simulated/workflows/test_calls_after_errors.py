@@ -782,3 +782,26 @@ async def test_a_last_attempt_has_that_warning_only_if_a_retry_would_repeat_it(c
     async with client.worker(body):
         await has_status(run := await client.agent("a").start(body, status), status)
     assert ["a fallback for it" in each for each in (await run.info()).warnings] == [True] * (status == "failed")
+
+
+@tallystick.step
+async def count_rows(state):
+    state["rows"] = 5
+
+
+@tallystick.workflow(strict=True)
+async def resets_count(agent):
+    try:
+        await research()
+        await count_rows()
+    finally:
+        await agent.append(tallystick.ops.set("/rows", 0))
+
+
+@simulated()
+async def test_a_retry_warns_if_it_changes_the_state_before_a_stored_cleanup(cluster, client):
+    async with client.worker(resets_count):
+        await has_status(run := await client.agent("a").start(resets_count), "failed")
+        await run.retry()
+        await run.result(timeout_s=100)
+    assert ["agent.append that had followed its error" in each for each in (await run.info()).warnings] == [True]

@@ -433,3 +433,23 @@ async def test_a_run_warns_if_a_removed_edit_leaves_its_result_to_a_later_one(cl
         await client.agent("a").send("continue")
         await run.result(timeout_s=60)
     assert ["hasn't made an edit" in each for each in (await run.info()).warnings] == [True] * removes
+
+
+@tallystick.workflow(strict=True)
+async def reads_before_and_after(agent):
+    await agent.edit_context("plan", partial(add_item, "started"))
+    if not happened:
+        await agent.read_context("plan")
+    await agent.receive()
+    await agent.read_context("plan")
+
+
+@pytest.mark.parametrize("removes", [True, False])
+@simulated(contexts=True)
+async def test_a_run_warns_if_a_removed_read_leaves_its_content_to_a_later_one(cluster, client, removes):
+    async with client.worker(reads_before_and_after):
+        await has_status(run := await client.agent("a").start(reads_before_and_after), "waiting")
+        happened.extend(["deploy"] * removes)
+        await client.agent("a").send("continue")
+        await run.result(timeout_s=60)
+    assert ["may be out of date" in each for each in (await run.info()).warnings] == [True] * removes

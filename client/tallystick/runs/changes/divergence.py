@@ -19,7 +19,7 @@ from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import ADDRESSED, CANDIDATES, Candidates, repeat_key
-from tallystick.runs.changes.mix_ups import MixUps
+from tallystick.runs.changes.mix_ups import MixUps, is_later_read
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import (
@@ -69,6 +69,10 @@ _SHIFTED: Final = (
 _LATER_EDIT: Final = (
     "it hasn't made an edit of a context, because one with the same key and other values was made before its last "
     "wait. If a deploy has removed that earlier edit, make the later one by hand. Give each edit its own key"
+)
+_LATER_READ: Final = (
+    "a call of {} has got what this run had read before one of its waits, so the content may be out of date. That "
+    "happens if a deploy removes or moves a read, or adds a wait before it. Check what the run has done with it"
 )
 _IF_REORDERED: Final = (
     ". If the code still uses the earlier key too, as after a change of order, this is a different call, which should "
@@ -224,6 +228,13 @@ class Divergence:
             self._warn_of_mix_up(call, stored, _LATER_EDIT)
         elif stored and scope.run.replay.retries and call.given and not call.is_kept and call.caller.handling is None:
             await self._warn_if_of_handler(call, stored)
+
+    async def check_read(self, call: Call) -> None:
+        """Warn if a read has taken the place of an earlier one. `AfterError` checks those that followed an error."""
+        stored = self._stored.get(call.name)
+        if stored and is_later_read(call, stored) and not self._notes.follows_retried_failure(stored.seq):
+            self._notes.warn(_LATER_READ.format(call.label))
+            await self._notes.write()
 
     async def _warn_if_of_handler(self, call: Call, stored: StoredCall) -> None:
         """No stored fact distinguishes a `finally` block from two calls that share their `identified_by`."""

@@ -6,6 +6,7 @@ all arguments, which is stored with each call, shows that.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from typing import Final
 
@@ -65,11 +66,11 @@ class MixUps:
 
     async def is_later_edit(self, call: Call, stored: StoredCall) -> bool:
         """Return whether an edit has other values than the stored one, and follows a wait that ended after that."""
-        if call.label != EDIT_CONTEXT:
-            return False
-        scope = call.caller.scope
-        waited_seq = scope.run.replay.newest_outcomes.of_labels(scope, EVENT_WAITS)
-        return 0 < stored.seq < waited_seq and await self.has_other_arguments(call, stored)
+        return (
+            call.label == EDIT_CONTEXT
+            and _follows_later_wait(call, stored)
+            and await self.has_other_arguments(call, stored)
+        )
 
     async def before(self, call: Call) -> list[StoredCall]:
         """For a new call, return the stored ones that may be its own, though other calls have got their results."""
@@ -88,3 +89,18 @@ class MixUps:
             return []
         went_on = any(each.seq > stored.asked_seq for each in await stored.unasked_after(scope, before.name))
         return [before] if went_on or stored.asked_seq == before.seq else []
+
+
+def is_later_read(call: Call, stored: StoredCall) -> bool:
+    """Return whether a read gets what was stored before a wait, although its task is now past that wait."""
+    scope = call.caller.scope
+    if not (scope.run.workflow and _follows_later_wait(call, stored)):
+        return False
+    if call.caller.is_thread:
+        return not scope.run.threads  # Otherwise, the wait may be that of another thread.
+    return stored.seq < scope.run.replay.newest_outcomes.of_tasks(scope, [asyncio.current_task()])
+
+
+def _follows_later_wait(call: Call, stored: StoredCall) -> bool:
+    scope = call.caller.scope
+    return 0 < stored.seq < scope.run.replay.newest_outcomes.of_labels(scope, EVENT_WAITS)

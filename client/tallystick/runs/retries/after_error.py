@@ -22,9 +22,9 @@ from typing import Final, NamedTuple
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
 from tallystick.runs.changes.divergence import NOT_CALLED
-from tallystick.runs.identity import EDIT_CONTEXT, SLEEP, call_digest, call_name, call_parts
+from tallystick.runs.identity import EDIT_CONTEXT, READS, SLEEP, call_digest, call_name, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
-from tallystick.runs.retries.skipped_work import READS, SkippedWork, id_of, is_only_counted
+from tallystick.runs.retries.skipped_work import SkippedWork, id_of, is_only_counted
 
 _NOW_WITHOUT_KEY: Final = call_digest("agent.now", "", "")
 """It is never made again, since a new time would change the arguments of every cleanup that takes it."""
@@ -166,7 +166,7 @@ class AfterError:
         if error is None:
             seq = call.stored_seq if call.has_outcome else math.inf
             self._newest_result_seq = max(self._newest_result_seq, seq)
-            if call.effect or call.once_per is not None:
+            if call.effect or call.once_per is not None or (call.step and call.step.step.takes_state):
                 self._newest_effect_seq = max(self._newest_effect_seq, seq)
         elif isinstance(error, Exception):
             self._failed_at[call.key] = next(self._clock)

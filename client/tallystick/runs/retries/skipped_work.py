@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, cast
 from tallystick._model.digests import digest_of
 from tallystick.runs.changes.candidates import OF_ADAPTERS
 from tallystick.runs.changes.divergence import Decision
-from tallystick.runs.identity import LIMIT, SLEEP, call_name, call_parts
+from tallystick.runs.identity import LIMIT, READS, SLEEP, call_name, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
 from tallystick.runs.scope import outside_runs
 from tallystick.runs.stored_calls import StoredCall
@@ -28,8 +28,6 @@ from tallystick.runs.stored_calls import StoredCall
 if TYPE_CHECKING:
     from tallystick.runs.call import Call
     from tallystick.runs.replay import Control
-
-READS: Final = frozenset({"agent.read", "agent.read_context", "run.status"})
 
 _NOT_OF_ITEMS: Final = READS | {SLEEP, "agent.now"}
 """Within a gap, it does no harm if the next item makes these again. `AfterError` warns about stale reads."""
