@@ -1,16 +1,18 @@
 """A deploy adds an approval or another guard when the model has already asked for a tool."""
 
+import asyncio
 import inspect
 from types import SimpleNamespace
 
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import interrupt
 
 import tallystick
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.test_run_graph import Model, answer_next, chat, deploy
 from tests.integrations.langgraph.test_run_graph_deploys import pay
-from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.harness import has_status, killed_afterwards
 
 agents, middleware = map(pytest.importorskip, ["langchain.agents", "langchain.agents.middleware"])
 pytestmark = pytest.mark.slow
@@ -125,3 +127,35 @@ def test_a_call_that_skips_other_added_middleware_gives_the_run_a_warning():
 
     after_deploy([], [Guard()], then)
     assert len(world.bank) == 1
+
+
+@pytest.mark.parametrize("how", ["middleware", "interrupt", "ask"])
+def test_a_run_warns_if_an_added_approval_comes_after_the_effect(how):
+    if (
+        how == "middleware"
+        and "interrupt_mode" not in inspect.signature(middleware.HumanInTheLoopMiddleware).parameters
+    ):
+        pytest.skip("this version of LangChain has only one mode")
+
+    async def pay():
+        """Pay."""
+        run = tallystick.current_run()
+        if world.bank and not (interrupt("Pay?") if how == "interrupt" else await run.agent.ask("Pay?")):
+            return
+        world.bank[run.effect_key] = 1
+        await asyncio.sleep(1000)
+
+    async def scenario(cluster, client):
+        deploy(agents.create_agent(Paying(), [pay]))
+        run = await client.agent("ann").start(chat, "Pay.")
+        async with killed_afterwards(cluster, chat):
+            await cluster.sleep(5)
+        assert world.bank
+        hooks = [asking("pay", interrupt_mode="per_call")] if how == "middleware" else []
+        deploy(agents.create_agent(Paying(), [pay], middleware=hooks))
+        async with client.worker(chat):
+            await answer_next(client, run, answer=False)
+            await run.result(timeout_s=60)
+        assert ["A no can't undo that effect" in each for each in (await run.info()).warnings] == [True]
+
+    simulate(scenario)

@@ -9,6 +9,7 @@ from typing import TypeAlias
 from tallystick._model.digests import digest_of
 from tallystick._model.question_names import id_in_workflow
 from tallystick.errors import Invalid, NotFound
+from tallystick.integrations._loops.moved_keys import has_taken_key
 from tallystick.runs.changes.lost_questions import find_answer
 from tallystick.runs.identity import ASK, ONCE
 from tallystick.runs.notes import BEGUN, WINNER
@@ -32,6 +33,8 @@ class MissedAnswers:
         """The questions by the id of their tool's or task's scope, and the interrupts by the name of their task."""
         self._calls = defaultdict[str, dict[str, set[str]]](dict)
         self._unused_yeses = defaultdict[str, set[str]](set)
+        self._with_key = set[str]()
+        """The names of the tools and tasks that have used a key in this attempt."""
 
     async def load(self) -> None:
         """Read the answers to the questions that earlier executions have left open."""
@@ -69,6 +72,8 @@ class MissedAnswers:
         scope, label, name = action.scope, action.label, action.name
         if label == ASK:
             self._note_question(owner, caller, action)
+        if action.uses_key:
+            self._with_key.add(owner.inside)
         is_effect = action.uses_key or name.startswith(ONCE) or label.startswith("tool/")
         is_new = name == scope.inside or not self._run.replay.stored.get(name)
         skips_question = self._goes_past(owner.id, scope.id, action) and is_effect and is_new
@@ -80,6 +85,14 @@ class MissedAnswers:
         if self._due.pop(scope.id, None):
             text = f"{caller} has ended without the answer that it waited for. Check if it has ignored a no"
             self._notes.warn(text, digest_of([ASK, scope.id]))
+
+    def warn_if_too_late(self, name: str, caller: str) -> None:
+        """Take a new question of the named tool or task. Warn if it precedes an effect that has already begun."""
+        if name not in self._with_key and has_taken_key(self._step, name):
+            self._notes.warn(
+                f"{caller} asks a new question, although it had already begun its effect, as when a deploy has added "
+                "an approval. A no can't undo that effect, so check whether it has happened"
+            )
 
     def lacks_interrupt(self, task: str) -> bool:
         """Return whether a task has yet to raise an answered interrupt again."""
@@ -96,6 +109,7 @@ class MissedAnswers:
         if due.pop(action.name, None):
             notes.withdraw(filter(None, [notes.get(BEGUN, digest_of(["missed", action.name]))]))
         elif not notes.get(BEGUN, key := digest_of([ASK, action.name])):
+            self.warn_if_too_late(owner.inside, caller)
             if due.pop(replaced := next(iter(due), ""), None):  # It may only have another text.
                 text = f"{caller} asks another question than before. Check if it has ignored a no"
                 notes.warn(text, key)

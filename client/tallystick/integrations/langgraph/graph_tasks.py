@@ -54,7 +54,7 @@ from tallystick.integrations.langgraph.graph_shape import (
     skips_node,
 )
 from tallystick.integrations.langgraph.graph_text import GraphText
-from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
+from tallystick.integrations.langgraph.interrupts import NO_OUTPUT, is_asked_per_call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.limits.limit_block import AROUND
@@ -313,6 +313,15 @@ class GraphTasks(BaseCallbackHandler):
             calls = self._arguments.setdefault(task.ns, [])
             calls.append(Start(digest_of(["arguments", task.ns]), str(len(calls)), content_digest(given)))
             self._check_order(task, calls[-1])
+
+    def check_new_interrupt(self, interrupt_id: str, value: Any) -> None:
+        """Warn if an interrupt comes too late for the effect of its part, or of the tool that it asks about."""
+        if part := self.interrupted.get(interrupt_id):
+            name, label = part.scope.inside, part.label
+            if is_asked_per_call(value):
+                label = f"tool/{value.get('name')}"
+                name = call_name(self._run.name, label, call_digest(label, name, _json(value.get("tool_call_id"))), 1)
+            self.answers.warn_if_too_late(name, label)
 
     def _check_function(self, run_id: UUID, task: Part, label: str, number: int) -> None:
         """Check the name of a `@task` that really starts. At another place, it would be repeated with a new key."""

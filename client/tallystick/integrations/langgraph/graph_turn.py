@@ -515,6 +515,8 @@ class _Turn:
             if not (due := [each["key"] for each in asked if each["key"] in unused]):
                 break
             await self._check_steps_before(due, tasks)
+        for id_, (_, raised) in self._raised.items():
+            tasks.check_new_interrupt(id_, raised.value)
         state = await self._state()
         self._check_own(state.metadata or {}, may_be_edited=True)
         if state.next and not asked:
