@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from itertools import chain, islice
 from typing import Final
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick.integrations._loops.uncounted_calls import setting
 from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN, WINNER, Note
 from tallystick.runs.races.contestants import contestants_in
@@ -25,6 +27,8 @@ _OVERTAKEN_CALLS: Final = 32
 
 _cut_calls: Final[WeakKeyDictionary[Scope, list[Note]]] = WeakKeyDictionary()
 """The notes of the calls that the code has cancelled since its last loop began."""
+_ENDS_BEFORE_RETRY: Final[ContextVar[tuple[tuple[Note, ExitStack], ...]]] = ContextVar("tallystick_ends", default=())
+"""The noted ends of the loops around the code, each with what holds back the calls that it had overtaken."""
 
 
 def saves_cut_turn(scope: Scope | None) -> bool:
@@ -53,13 +57,25 @@ def ending_in_order(scope: Scope, loop_id: JSON) -> Iterator[None]:
         yield
         return
     note = scope.run.replay.notes.get(BEGUN, digest_of(["overtaken", loop_id]))
+    holding = ExitStack()
+    retried = [(note, holding)] if note and note.value.get("retries", 0) != execution.retries else []
     try:
-        with scope.order.ending_before(note.value["calls"] if note else ()):
+        with holding, setting(_ENDS_BEFORE_RETRY, (*_ENDS_BEFORE_RETRY.get(), *retried)):
+            holding.enter_context(scope.order.ending_before(note.value["calls"] if note else ()))
             yield
     except Exception:
         _note_overtaken(scope, execution, loop_id)
         raise
     _note_overtaken(scope, execution, loop_id)
+
+
+def forget_ends_before_retry(scope: Scope) -> None:
+    """Take a new call of a loop. If a retry continues that loop, other calls needn't wait for its earlier end."""
+    notes = scope.run.replay.notes
+    for note, holding in _ENDS_BEFORE_RETRY.get():
+        if notes.get(BEGUN, note.key) is note:
+            notes.withdraw([note])
+            holding.close()
 
 
 def _note_overtaken(scope: Scope, execution: Execution, loop_id: JSON) -> None:
@@ -70,7 +86,7 @@ def _note_overtaken(scope: Scope, execution: Execution, loop_id: JSON) -> None:
     ends = (end for race, (end, outer) in scope.order.open_races.items() if race not in own_races and outer <= own)
     overtaken = (each.key for each in calls if not replay.has_result(each.name))
     if not replay.notes.get(BEGUN, key) and (keys := [*islice(chain(overtaken, ends), _OVERTAKEN_CALLS)]):
-        replay.notes.add(BEGUN, key, {"calls": keys})
+        replay.notes.add(BEGUN, key, {"calls": keys, "retries": execution.retries})
 
 
 class LoopEnd:

@@ -26,7 +26,7 @@ from tallystick.integrations._loops.changes import (
     check_before_approval,
     check_replaced_steps,
 )
-from tallystick.integrations._loops.ends import LoopEnd, ending_in_order, is_cut_for_good
+from tallystick.integrations._loops.ends import LoopEnd, ending_in_order, forget_ends_before_retry, is_cut_for_good
 from tallystick.integrations._loops.inputs import LoopInput
 from tallystick.integrations._loops.late_results import OpenCall, call_blocking, collect_outcomes
 from tallystick.integrations._loops.moved_keys import has_taken_key
@@ -181,6 +181,7 @@ class Loop:
             self._note_start(label, place, may_have_run=not retry.limit)
 
         async def attempt() -> Any:
+            forget_ends_before_retry(outer)
             if is_tool and retry.limit:
                 self._may_have_run[str(place)] = True
                 await outer.run.replay.log.store_begin(_scope().inside)
