@@ -65,6 +65,8 @@ class World:
     is_down: bool = True
     has_block: bool = False
     question_id: str = ""
+    in_tool: object = None
+    """An async function that `pay` calls last."""
     deadline: asyncio.Timeout | None = None
     bank: dict[str, int] = field(default_factory=dict)
     begun: Counter[object] = field(default_factory=Counter)
@@ -108,6 +110,8 @@ async def pay(amount: int) -> str:
     world.bank[key] = amount
     await asyncio.sleep(len(world.bank) if amount else 10_000)  # Parallel calls end at different times.
     world.finished.setdefault(key, _now_s())
+    if world.in_tool:
+        await world.in_tool()
     return f"booked {amount}"
 
 
@@ -138,6 +142,21 @@ class DurableScenario:
             assert set(world.begun.values()) == {1}
             usage = (await run.info()).usage
             assert (usage["input_tokens"], usage["output_tokens"]) == (3 * INPUT_TOKENS, 3 * OUTPUT_TOKENS)
+
+        simulate(scenario)
+
+    @pytest.mark.slow
+    def test_a_cancel_warns_if_it_takes_back_what_a_finished_tool_has_planned(self):
+        async def plan():
+            await tallystick.current_run().agent.start("remind", at=3600)
+
+        async def scenario(cluster, client):
+            world.in_tool = plan
+            async with client.worker(self.turn):
+                await has_status(run := await client.agent("ann").start(self.turn, "buy"), "waiting")
+                await run.cancel()
+                await has_status(run, "cancelled")
+            assert ["cancelled a run of remind" in each for each in (await run.info()).warnings] == [True]
 
         simulate(scenario)
 

@@ -62,6 +62,7 @@ from tallystick.workflows.saves import Saves
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import Duration
 from tallystick.workflows.suspension import Suspension
+from tallystick.workflows.tool_children import ToolChildren
 from tallystick.workflows.values import Cancelled, Suspended, steps_name
 from tallystick.workflows.waits import Waits
 
@@ -188,6 +189,7 @@ class Execution:
         self._retry = Retry(self._scope, stored.id, self.children, self.claims)
         self._last_kept = ""
         self._ended_s = 0.0
+        self.tool_children: Final = ToolChildren(self.store, self._replay.notes)
         self.saves: Final = Saves(self._replay)
         self.overwrites: Final = Overwrites(stored.agent, self._replay.notes)
 
@@ -203,7 +205,10 @@ class Execution:
             renewed = self._agent_log.fence.renewed_in_step
             with suppress(Suspended), self.suspension.reaching_store(), watching_threads(), renewed(WORKFLOW):
                 await self._load()
-                await self._end(*await self._run_code())
+                status, result = await self._run_code()
+                if self.cancellation.is_wanted:
+                    await self.tool_children.warn_of_cancelled()
+                await self._end(status, result)
             with suppress(TallystickError):
                 if self._writer.token and self._writer.unchecked and await self._is_gone():
                     self._writer.warn_of_unchecked()

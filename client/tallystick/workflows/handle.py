@@ -19,6 +19,7 @@ from tallystick._rpc.for_run import for_run
 from tallystick._util.must_await import must_await
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, TallystickError, Unavailable
 from tallystick.runs.changes.former_calls import Values
+from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.identity import RESULT
 from tallystick.runs.json_conversion import Types, sent_shape
 from tallystick.runs.large_results import payload_reference
@@ -432,6 +433,8 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
             find = functools.partial(agent_of_kept, execution, scope, digest_of(identity[:3]), run_id)
             agent = cast("str", await on_loop(execution.run.loop, find)) or agent
         execution.children.was_started(agent, run_id)
+        if FRAMEWORK_LOOPS.get() and (scope := CURRENT.get()):
+            execution.tool_children.was_started(scope, agent, run_id)
     return agent, run_id
 
 

@@ -200,6 +200,8 @@ class Loop:
                 result = await work()
             if execution:
                 execution.waits.check_has_permit(_scope(), label)
+                if is_tool:
+                    execution.tool_children.tool_returns(_scope())
             if on_outcome:
                 on_outcome(result)
             return result

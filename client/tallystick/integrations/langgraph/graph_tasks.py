@@ -706,6 +706,7 @@ class GraphTasks(BaseCallbackHandler):
                 self.answers.check_end(scope, part.label)
                 self._execution.waits.cuts.close_questions(scope)
                 self._execution.waits.check_has_permit(scope, part.label)
+                self._execution.tool_children.tool_returns(scope)
                 for ns in sorted(part.failed_subgraphs):
                     self._unsaved(self._outermost(part).task).abandon(ns)
                 self._unsaved(scope.inside).withdraw()
