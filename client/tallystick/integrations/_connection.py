@@ -22,6 +22,7 @@ from tallystick._blocking.portal import Portal, unwrapped
 from tallystick._client import Client
 from tallystick._connect import connect
 from tallystick._model.names import MANAGED_PREFIXES
+from tallystick._shared.calls import calls_of
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid
 from tallystick.integrations._store_mark import mark_prefix
@@ -108,6 +109,7 @@ class Connection:
                 f"the client has the namespace {client.namespace!r}, not {namespace!r}", metadata={"field": "namespace"}
             )
         self.namespace: Final = client.namespace
+        self.guard: Final = calls_of(client).guard
 
     def __deepcopy__(self, memo: object) -> Self:
         return self

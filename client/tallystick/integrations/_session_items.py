@@ -24,7 +24,7 @@ from tallystick._model.json import JSON, dumps, pointer
 from tallystick._model.log import Operation
 from tallystick.errors import NotFound, QuotaExceeded, Reason, Refused
 from tallystick.integrations._attempts import read_and_write
-from tallystick.integrations._values import pack, pack_all, payloads_of, unpack, unpack_all
+from tallystick.integrations._values import pack, pack_all, payloads_of, redacted_for_run, unpack, unpack_all
 
 if TYPE_CHECKING:
     from tallystick._client import Client
@@ -74,7 +74,8 @@ async def add(
     client: Client, name: str, items: Sequence[object], more: Sequence[Operation], key: str | None = None
 ) -> None:
     """Append items in one mutation, with further operations."""
-    appends = [ops.append("/items", tagged(item)) for item in await pack_all(client, items, total_bytes=_TOTAL_BYTES)]
+    packed = await pack_all(client, redacted_for_run([*items]), total_bytes=_TOTAL_BYTES)
+    appends = [ops.append("/items", tagged(item)) for item in packed]
     try:
         await append(client, name, [*appends, ops.increment("/count", len(appends)), *more], key)
     except Refused as error:

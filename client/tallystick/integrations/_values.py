@@ -17,10 +17,11 @@ import base64
 import json
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from tallystick._model.json import JSON, PAYLOAD, PayloadRef, dumps
 from tallystick.errors import Invalid, Reason
+from tallystick.runs.current import RUN_GUARD
 
 if TYPE_CHECKING:
     from tallystick._client import Client
@@ -60,6 +61,12 @@ async def pack(client: Client, value: object, *, inline_bytes: int = INLINE_BYTE
     value = await client.secrets.redact(value)
     stored, size_bytes = _inline(value, inline_bytes, keep_order=keep_order)
     return stored if size_bytes <= inline_bytes else await _put(client, value)
+
+
+def redacted_for_run(messages: T) -> T:
+    """Return messages without the secrets of the calling run, which the client of their store may not know."""
+    guard = RUN_GUARD.get()
+    return cast("T", guard.redaction.value(messages, keep_types=True)) if guard else messages
 
 
 async def unpack(client: Client, stored: JSON) -> JSON:

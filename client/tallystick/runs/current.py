@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
+    from tallystick.secrets.guard import Guard
 
 
 class CurrentScope:
@@ -48,6 +49,9 @@ FRAMEWORK_LOOPS: Final[ContextVar[tuple[object, ...]]] = ContextVar("tallystick_
 
 IN_ADAPTER: Final = ContextVar("tallystick_in_adapter", default=False)
 """Whether the current code is an adapter that stores a framework's data, and not the user's tool."""
+
+RUN_GUARD: Final[ContextVar[Guard | None]] = ContextVar("tallystick_run_guard", default=None)
+"""Redacts the secrets of the run around the current code. Unlike `CURRENT`, it stays set within `outside_runs`."""
 
 OWN_COUNTS: Final[ContextVar[tuple[set[str], ...]]] = ContextVar("tallystick_own_counts", default=())
 """For each watched tool or graph around the current code, what its code has passed to `note_own_count`."""

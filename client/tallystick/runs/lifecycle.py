@@ -25,6 +25,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.changes.former_calls import Values, former_runs, has_classes
 from tallystick.runs.child_runs import ChildCall
+from tallystick.runs.current import RUN_GUARD
 from tallystick.runs.equal_calls import Origins
 from tallystick.runs.identity import (
     FIRST_RUN,
@@ -275,6 +276,7 @@ class Runs:
                 "that it runs. In a workflow, use agent.executor() or asyncio.to_thread"
             )
         CURRENT.set(self._scope)
+        RUN_GUARD.set(self._scope.run.replay.guard)
 
     @property
     def _key(self) -> tuple[str, str, str]:

@@ -24,7 +24,7 @@ from tallystick._util.caller_thread import CALLER_ERROR, running_loop
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs import pitfalls
 from tallystick.runs.current import CURRENT as CURRENT
-from tallystick.runs.current import IN_ADAPTER
+from tallystick.runs.current import IN_ADAPTER, RUN_GUARD
 from tallystick.runs.equal_calls import ITEM_CHARS, Counts, Wanted
 from tallystick.runs.notes import DEFAULTS
 from tallystick.runs.retries.failures import Failures
@@ -248,9 +248,12 @@ def outside_runs() -> AbstractContextManager[None]:
 @contextmanager
 def _entered(scope: Scope | None) -> Iterator[None]:
     outer, outer_done = CURRENT.set(scope), _LAST_DONE.set(None)
+    outer_guard = RUN_GUARD.set(guard) if scope and (guard := scope.run.replay.guard) else None
     try:
         yield
     finally:
+        if outer_guard:
+            RUN_GUARD.reset(outer_guard)
         _LAST_DONE.reset(outer_done)
         CURRENT.reset(outer)
 

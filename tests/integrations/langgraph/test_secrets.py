@@ -7,11 +7,10 @@ from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 
 import tallystick
-from tallystick.integrations.langgraph import TallystickSaver
+from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tallystick.secrets import Env
 from tests.integrations.langgraph.graphs import chain, delta_state, say, thread
-
-VALUE = "planted-0123456789abcdef01234567"
+from tests.integrations.run_secrets import VALUE, run_with_secret
 
 
 @pytest.mark.parametrize("size", [0, 1_500_000])
@@ -40,3 +39,20 @@ async def test_a_delta_channel_is_rebuilt_from_the_references(endpoints, namespa
         for text in ("first", VALUE, "last"):
             found = await graph.ainvoke({"log": [text]}, thread())
     assert found["log"][2].replace(" ", "") == "{{secret:env:CRM_KEY}}"
+
+
+class WithHeader(MessagesState):
+    header: str
+
+
+@pytest.mark.parametrize(
+    ("field", "has_own_saver", "warning"),
+    [("header", False, "Resolve it in the node"), ("messages", False, ""), ("messages", True, "Rotate it")],
+)
+async def test_a_run_warns_if_its_graph_loses_or_stores_a_secret(
+    endpoints, namespace, new_saver, monkeypatch, field, has_own_saver, warning
+):
+    builder = StateGraph(WithHeader).add_node("log_in", lambda _: {field: VALUE}).add_edge(START, "log_in")
+    graph = builder.compile(new_saver() if has_own_saver else None)
+    warnings = await run_with_secret(endpoints, namespace, monkeypatch, lambda agent: run_graph(agent, graph, {}))
+    assert [warning in each for each in warnings] == [True] * bool(warning)

@@ -62,6 +62,7 @@ from tallystick.integrations.langgraph.graph_checks import (
     without_reply,
 )
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
+from tallystick.integrations.langgraph.graph_secrets import check_secrets
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
     SEND_AGAIN,
@@ -700,6 +701,7 @@ class _Turn:
 
     def _kept_output(self, ns: str, checkpoint_id: str, writes: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
         self._note_shape()
+        check_secrets(self._scope.run, self._saver, writes)
         return self._tasks.without_rival_edges(ns, checkpoint_id, writes) if self._tasks else writes
 
     def _note_shape(self) -> None:

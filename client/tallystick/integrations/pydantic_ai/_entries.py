@@ -27,7 +27,7 @@ from tallystick._model.json import pointer
 from tallystick._model.log import Operation
 from tallystick._model.names import quote
 from tallystick.errors import NotFound
-from tallystick.integrations._values import pack, unpack_all
+from tallystick.integrations._values import pack, redacted_for_run, unpack_all
 
 REMEMBERED: Final = 10_000
 """Entries whose agent a store remembers; the one used longest ago is dropped first."""
@@ -93,7 +93,7 @@ async def additions(client: Client, rows: Sequence[Row]) -> list[Operation]:
     """Return the operations that add entries to a conversation's agent."""
     if not rows:
         return []
-    packed = await pack(client, [list(row) for row in rows])
+    packed = await pack(client, redacted_for_run([list(row) for row in rows]))
     return [ops.append("/saves", packed), ops.merge("/ids", {quote(row.id): 1 for row in rows})]
 
 

@@ -38,7 +38,7 @@ from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.integrations._attempts import read_and_write
 from tallystick.integrations._connection import Connected, Connection, Store
 from tallystick.integrations._loops.loop import SCOPES_WITH_LOOPS, model_output_digest
-from tallystick.integrations._values import pack, unpack, unpack_all
+from tallystick.integrations._values import pack, redacted_for_run, unpack, unpack_all
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, save_rest, was_cut
 from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row
 from tallystick.integrations.pydantic_ai._inserted_turns import (
@@ -373,7 +373,7 @@ class TallystickConversationStore(Connected, ConversationStore):
         self, client: Client, head: _Head | None, record: ConversationRecord, entries: list[Operation]
     ) -> None:
         """Write a record in place of `head`; with None, only if the conversation does not exist."""
-        packed = await pack(client, _dump(record))
+        packed = await pack(client, redacted_for_run(_dump(record)))
         async with client.transaction() as team:
             if head is not None and head.record.scope == record.scope:
                 listed_as = head.listed_as
