@@ -45,26 +45,29 @@ class ParallelTurns:
         assert set(world.begun.values()) == {1}
 
     def test_a_retry_does_not_let_other_turns_wait_for_the_one_that_had_failed(self):
-        paid = []
+        events = []
 
         async def pay_late(amount: int) -> None:
             await asyncio.sleep(5)
 
         async def pay(amount: int) -> None:
+            await asyncio.sleep(1)
             if world.is_down:
                 world.is_down = False
-                await asyncio.sleep(1)
                 raise tallystick.Invalid("no model can help with this")
-            paid.append(amount)
+            events.append(amount)
+
+        async def other():
+            await self.say("twice", key="b", pay=pay_late)
+            events.append("other")
 
         async def body(_agent):
-            turns = self.say("twice", key="a", pay=pay), self.say("twice", key="b", pay=pay_late)
-            first, _ = await asyncio.gather(*turns, return_exceptions=True)
+            first, _ = await asyncio.gather(self.say("twice", key="a", pay=pay), other(), return_exceptions=True)
             if isinstance(first, Exception):
                 raise first
 
         execute(body, retries=1)
-        assert (paid, PROGRAM["warnings"]) == ([3, 4], ())
+        assert events == ["other", "other", 3, 4, "other"]
 
     def test_a_turn_that_fails_ends_before_the_same_step(self):
         seen = []

@@ -1,4 +1,4 @@
-"""Warn if a cancel takes back a run that a finished tool has started, since its model was told that it would happen."""
+"""Warn if a cancel takes back a run that a finished tool has started, since its model still counts on that run."""
 
 from __future__ import annotations
 
@@ -38,6 +38,6 @@ class ToolChildren:
         if workflows := {run.workflow async for run in self._store.get_many(names) if run and run.cancel}:
             self._notes.warn(
                 f"this run's cancel has also cancelled a run of {', '.join(sorted(workflows))} that a finished tool "
-                "had started, and the model hasn't been told. Start that run again if it is still needed"
+                "had started, and the model doesn't know that. Start that run again if it is still needed"
             )
             await self._notes.write()
