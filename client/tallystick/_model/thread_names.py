@@ -1,4 +1,4 @@
-"""The names by which an erasure finds the LangGraph threads that `run_graph` has named after an agent."""
+"""The names by which erasure and retention find the LangGraph threads that `run_graph` has named after an agent."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from tallystick._model.names import quote
 THREADS: Final = "langgraph/"
 """The default prefix of the agents that hold threads."""
 
+_OWNER: Final = "owner-"
 _UNCUT_CHARS: Final = 38
 """The name of a thread keeps so many characters of its quoted id, however long that is."""
 
@@ -21,4 +22,9 @@ def prefix_of_threads(agent: str) -> str:
 
 def owner_mark(thread: str, agent: str) -> str:
     """Return the name of the agent which marks the thread with this prefix as an agent's own. No copy has that mark."""
-    return f"{thread}owner-{digest_of([thread, agent])}"
+    return f"{thread}{_OWNER}{digest_of([thread, agent])}"
+
+
+def prefix_of_marks(agent: str) -> str:
+    """For the agent with the checkpoints of a graph, return the prefix of its thread's marks. Otherwise, return ""."""
+    return agent.removesuffix("graph") + _OWNER if agent.endswith("/graph") else ""

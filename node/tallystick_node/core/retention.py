@@ -27,7 +27,7 @@ from tallystick_node.core.checkpoint_deletions import release_unused_payloads, r
 from tallystick_node.core.hashing import hash_log_event, hash_parts, pack_u64
 from tallystick_node.core.payloads import find_payload_ids
 from tallystick_node.core.types import Applied
-from tallystick_node.core.workflows.records import RunStatus
+from tallystick_node.core.workflows.records import RunRecord, RunStatus
 
 if TYPE_CHECKING:
     from tallystick_node.core.logs import CheckpointEvent
@@ -461,10 +461,15 @@ def find_holds(tables: Tables, log: LogRecord) -> list[Hold]:
         checkpoint_seq = _resumed_checkpoint(tables, user) if lease is not None else None
         if lease is not None and checkpoint_seq is not None:
             found.append(Hold(HoldKind.LEASE, checkpoint_seq, lease.holder))
-    if tables.workflows.exist and not log.parent:  # A run reads the same states again in each execution.
-        begun = [run for run in tables.workflows.unended(log.target, limits.QUEUED_RUNS) if run.claims]
-        found += [Hold(HoldKind.LEASE, run.first_seq, f"run {run.id}") for run in begun]
+    if not log.parent:  # A run reads the same states again in each execution.
+        found += [Hold(HoldKind.LEASE, run.first_seq, f"run {run.id}") for run in begun_runs(tables, log.target)]
     return sorted(found, key=lambda hold: (hold.seq, hold.kind, hold.detail))
+
+
+def begun_runs(tables: Tables, target: Target) -> list[RunRecord]:
+    """Return the runs of an agent that a worker has claimed, and that haven't ended."""
+    unended = tables.workflows.unended(target, limits.QUEUED_RUNS) if tables.workflows.exist else ()
+    return [run for run in unended if run.claims]
 
 
 def _resumed_turn(tables: Tables, log: LogRecord) -> int | None:

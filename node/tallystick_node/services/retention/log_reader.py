@@ -7,11 +7,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
+import orjson
+
+from tallystick._model.thread_names import prefix_of_marks
 from tallystick.errors import Compacted, NotFound, Reason
 from tallystick_node.core.logs import CheckpointEvent, MutationEvent
-from tallystick_node.core.retention import Hold, RetentionPolicy, RetentionRecord
+from tallystick_node.core.retention import Hold, HoldKind, RetentionPolicy, RetentionRecord
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.retention.archive.log_file import ArchivePart
@@ -32,6 +36,8 @@ SIZES: Final = 200_000
 """Maximum number of mutations whose sizes one plan adds up. The next plan continues after the removed ones."""
 
 _PAGE: Final = 200
+_OWNERS: Final = 100
+"""Maximum number of marks read for a thread. Only an agent whose name begins the thread's id can have one."""
 
 
 class LogReader:
@@ -77,7 +83,21 @@ class LogReader:
         known = await self._read_facts(log, policy, now_ms)
         if wanted_seq(policy, known) == known.anchor_seq:
             return plan(policy, known, ())
-        return plan(policy, known, self.holds(log.target))
+        return plan(policy, known, self.holds(log.target) + await self._holds_of_thread(log.target))
+
+    async def _holds_of_thread(self, target: Target) -> list[Hold]:
+        """Keep the checkpoints that an open run has added to a LangGraph thread, since its replays read them again."""
+        prefix, found = prefix_of_marks(target.agent), []
+        for mark in self.logs(target.namespace, prefix, None, _OWNERS).items if prefix else ():
+            read = await self._log.read_or_stop_async(partial(self._reads.state, mark.target, AtSeq(mark.seq)))
+            match orjson.loads(read.state):
+                case {"agent": str(name)}:
+                    owner = Target(target.namespace, name)
+                    found += [
+                        Hold(HoldKind.LEASE, self._old_seq(target, run.started_unix_ms - 1), f"run {run.id}")
+                        for run in self._log.read_or_stop(partial(self._reads.retention.begun_runs, owner))
+                    ]
+        return found
 
     async def size_bytes(self, log: LogRecord, after_seq: int, upto_seq: int) -> int:
         """Return the total size of the mutations after `after_seq`, up to `upto_seq`."""

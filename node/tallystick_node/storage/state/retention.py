@@ -22,9 +22,11 @@ from tallystick_node.core.retention import (
     PinnedEvent,
     RetentionPolicy,
     RetentionRecord,
+    begun_runs,
     find_holds,
 )
 from tallystick_node.core.types import LogRecord, Target
+from tallystick_node.core.workflows.records import RunRecord
 from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import AFTER_ANY_NAME
@@ -343,6 +345,10 @@ class RetentionQueries:
             NotFound: the log does not exist.
         """
         return find_holds(self._tables, checks.find_log(self._tables, target))
+
+    def begun_runs(self, target: Target) -> list[RunRecord]:
+        """Return the open runs of an agent that have begun."""
+        return begun_runs(self._tables, target)
 
     def pinned(self, taken: Iterable[CheckpointEvent]) -> frozenset[int]:
         """Return the global positions of those checkpoints that are pinned."""
