@@ -47,9 +47,6 @@ class ParallelTurns:
     def test_a_retry_does_not_let_other_turns_wait_for_the_one_that_had_failed(self):
         events = []
 
-        async def pay_late(amount: int) -> None:
-            await asyncio.sleep(5)
-
         async def pay(amount: int) -> None:
             await asyncio.sleep(1)
             if world.is_down:
@@ -58,16 +55,17 @@ class ParallelTurns:
             events.append(amount)
 
         async def other():
-            await self.say("twice", key="b", pay=pay_late)
+            await self.say("both", key="b")
             events.append("other")
 
         async def body(_agent):
-            first, _ = await asyncio.gather(self.say("twice", key="a", pay=pay), other(), return_exceptions=True)
+            first, second = await asyncio.gather(self.say("twice", key="a", pay=pay), other(), return_exceptions=True)
+            assert second is None, second
             if isinstance(first, Exception):
                 raise first
 
         execute(body, retries=1)
-        assert events == ["other", "other", 3, 4, "other"]
+        assert events == ["other", "other", 3, 4, "other"], events
 
     def test_a_turn_that_fails_ends_before_the_same_step(self):
         seen = []

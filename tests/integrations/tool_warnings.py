@@ -41,7 +41,7 @@ class ToolWarnings:
             async with client.worker(replayed):
                 run = await client.agent("ann").start(replayed)
                 await is_held(run)
-                assert "the finished tool 'add'" in (await anext(client.questions(holds=True))).value
+                assert "lack what the tool 'add'" in (await anext(client.questions(holds=True))).value
                 assert charged == []
                 await (run.cancel() if ending == "cancel" else run.resolve("repeat"))
                 await has_status(run, "cancelled" if ending == "cancel" else "done")

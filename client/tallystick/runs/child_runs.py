@@ -38,7 +38,7 @@ class ChildCall:
 
     def __init__(self, scope: Scope, agent: tuple[str, str, str], function: Callable[..., object], values: Values):
         def digest_now() -> str:
-            return digest_of([scope.inside, list(agent), run_identity(function, values.json)])
+            return digest_of([scope.identity, list(agent), run_identity(function, values.json)])
 
         self._parent: Final = scope.run
         self._function = function

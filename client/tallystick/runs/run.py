@@ -219,7 +219,7 @@ class Run:
 
     def describe(self, caller: Caller, step_call: StepCall) -> Call:
         """Return the call of a step without `once_per`, before the replay has identified it."""
-        step, inside, identity = step_call.step, caller.scope.inside, step_call.identity
+        step, inside, identity = step_call.step, caller.scope.identity, step_call.identity
         call = Call(caller, step.label, call_digest(step.label, inside, identity), step=step_call)
         if step.takes_key and not CURRENT.is_narrowed:
             pitfalls.check_effect_in_graph(step.label)
@@ -318,9 +318,9 @@ class Run:
         given: str = "",
     ) -> JSON:
         """Do `Replay.call` on the run's event loop. The code may have used another blocking client."""
-        call = Call(scope.caller(), label, digest or call_digest(label, scope.inside, identity))
+        call = Call(scope.caller(), label, digest or call_digest(label, scope.identity, identity))
         call.given = call.once_given = given
-        call.values, call.digest_now = values, partial(call_digest, label, scope.inside, identity)
+        call.values, call.digest_now = values, partial(call_digest, label, scope.identity, identity)
         call.effect = "" if target is None else digest_of(target)
         return await on_loop(self.loop, lambda: self.replay.call(call, make))
 

@@ -71,6 +71,8 @@ class Scope:
     Attributes:
         inside: name of the step that the code belongs to; "" for the run itself.
         id: the digest of that name.
+        identity: the name from which its key and the digests of its calls follow. It differs from `inside` only if a
+            framework calls a tool again once the approval has come that the tool itself had asked for.
         context: the context variables as they were when its step began, if the program uses an agent framework.
         asked: the digests of the names of the calls that were made in it, at any depth.
         unasked: by label, the stored calls that it may yet ask for.
@@ -103,6 +105,7 @@ class Scope:
         self.run: Final = run
         self.inside: Final = inside
         self.id: Final = inside and digest_of(inside)
+        self.identity = inside
         self._outer: Final[tuple[Scope, ...]] = caller.scope.chain if caller else ()
         self.context: Final = framework_context() if inside else None
         self.asked: Final[set[str]] = set()
@@ -174,7 +177,7 @@ class Scope:
         if not any(made_defaults(value, without_shape(stored))):
             return stored, True
         notes, filled = self.run.replay.notes, deepcopy(stored)
-        digest = digest_of([DEFAULTS, self.inside, what])
+        digest = digest_of([DEFAULTS, self.identity, what])
         note = notes.get(DEFAULTS, note_key := digest_of([digest, self.counts.next(digest) if counts else 0]))
         first, is_same = dict(note.value["fields"]) if note else {}, True
         for path, owner, key, made in made_defaults(value, without_shape(filled)):

@@ -86,7 +86,7 @@ class CurrentRun:
             scope.run.loop.call_soon_threadsafe(execution.restore.key_is_taken, scope.inside)
         scope.has_read_key = True
         return hashlib.sha256(
-            "\n".join([scope.run.effect_seed, *scope.run.agent[:2], scope.inside]).encode()
+            "\n".join([scope.run.effect_seed, *scope.run.agent[:2], scope.identity]).encode()
         ).hexdigest()[:_KEY_CHARS]
 
 

@@ -278,7 +278,7 @@ class RunHandle(Generic[ResultT]):
                 elif verb in answers:
                     advice = "name no call"
                 else:
-                    advice = "deploy the earlier code or use 'repeat', since no stored call fits 'keep'"
+                    advice = "use 'repeat' or follow the hold's other advice, since no stored call fits 'keep'"
                 raise Invalid(f"to resolve run {self._id!r}, {advice}", metadata={"field": "call"})
             await questions.answer(held, answer, self._agent, None)
 

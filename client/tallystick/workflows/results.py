@@ -142,7 +142,7 @@ async def _ends(
 
 def _has_unseen_error(scope: Scope, store: WorkflowStore, run: RunInfo) -> bool:
     """Return whether the next call of a run's `result` would raise an error that an earlier execution has stored."""
-    digest = call_digest(RESULT, scope.inside, [store.namespace, run.agent, run.id])
+    digest = call_digest(RESULT, scope.identity, [store.namespace, run.agent, run.id])
     key = digest_of([digest, scope.counts.lowest_free(digest), 1])  # This is the `Call.key` that it would get.
     return scope.run.replay.notes.get(FAILURE, key) is not None
 

@@ -16,6 +16,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint, task
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
+from langgraph.runtime import get_runtime
 from langgraph.types import Send, interrupt
 
 import tallystick
@@ -25,6 +26,7 @@ from tests.integrations import durable_scenario as shared
 from tests.integrations.durable_scenario import Message, shown_output, simulate, world
 from tests.integrations.langgraph.graphs import thread
 from tests.simulated.workflows.harness import has_status, killed_afterwards
+from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 
@@ -427,6 +429,44 @@ def test_each_key_has_its_own_thread():
 
     deploy(sequence(lambda: charge(9)))
     assert outcome(keyed).result == [["a", 1], ["b", 2]]
+
+
+def test_retention_keeps_the_turns_of_a_run_until_it_has_ended():
+    async def scenario(_cluster, client):
+        async def removed():
+            return sum([each.mutations async for each in client.retention.run(prefix="langgraph/ann/graph")])
+
+        await client.retention.set(tallystick.RetentionPolicy(max_mutations=1))
+        async with client.worker(two_turns):
+            await client.agent("ann").run(two_turns)
+            await has_status(run := await client.agent("ann").start(two_turns), "waiting")
+            assert await removed() > 0  # These are the turns of the first run.
+            assert [each["log"][-2] for each in await run.result()] == ["a", "b"]
+        assert await removed() > 0
+
+    deploy(sequence(lambda: charge(9)))
+    simulate(scenario)
+
+
+def test_a_strict_run_is_held_before_its_graph_continues_without_a_change_to_the_context():
+    async def add():
+        get_runtime().context["cart"].append("book")
+
+    async def ask():
+        return interrupt("Buy?")
+
+    @tallystick.workflow(strict=True)
+    async def shop(agent):
+        await run_graph(agent, sequence(add, ask), {"log": []}, context={"cart": []})
+
+    async def scenario(_cluster, client):
+        async with client.worker(shop):
+            await answer_next(client, run := await client.agent("ann").start(shop), answer=True)
+            assert "lack what a graph's task had changed" in (await is_held(run)).detail
+            await run.resolve("repeat")
+            await run.result(timeout_s=60)
+
+    simulate(scenario)
 
 
 def test_a_replay_fails_if_its_output_was_removed():

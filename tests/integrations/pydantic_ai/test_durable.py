@@ -155,6 +155,29 @@ def test_a_model_that_cannot_stream_and_repeats_its_ids():
     assert set(world.begun.values()) == {1}
 
 
+@pytest.mark.parametrize("has_subagent", [False, True])
+def test_a_tool_that_asks_for_its_approval_keeps_its_steps_and_its_key(has_subagent):
+    quotes, keys, paid = iter([100, 200]), set(), []
+
+    @tallystick.step
+    async def quote():
+        return next(quotes)
+
+    async def book(context: RunContext) -> None:
+        amount = await quote()
+        keys.add(tallystick.current_run().effect_key)
+        if has_subagent:
+            await bot().run("twice")
+        if not context.tool_call_approved:
+            raise ApprovalRequired(metadata={"amount": amount})
+        paid.append(amount)
+
+    execute(lambda _: answer(caller_of(book)), [True])
+    assert (paid, len(keys), PROGRAM["warnings"]) == ([100], 1, ())
+    assert list(world.bank.values()) == [3, 4] * has_subagent
+    assert PROGRAM["question"]["metadata"] == {"amount": 100}
+
+
 def test_a_streamed_run_suspends_and_its_handler_gets_each_event_once():
     results = []
 

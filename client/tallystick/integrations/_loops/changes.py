@@ -69,7 +69,7 @@ class ToolCalls:
         return sorted(each for each in labels if each.startswith(("tool/", APPROVAL)))
 
     def _has(self, label: str, place: JSON) -> bool:
-        run, digest = self._scope.run, call_digest(label, self._scope.inside, {"loop": self._id, "place": place})
+        run, digest = self._scope.run, call_digest(label, self._scope.identity, {"loop": self._id, "place": place})
         name = call_name(run.name, label, digest, 1)
         return name in run.replay.stored.by_name or run.replay.notes.get(KEPT, digest_of(name)) is not None
 

@@ -440,7 +440,7 @@ class LoopInput:
         return stored if stored and stored.seq else None
 
     def _name_at(self, label: str, place: JSON, count: int) -> str:
-        digest = call_digest(label, self._scope.inside, {"loop": [*self.id[:2], count], "place": place})
+        digest = call_digest(label, self._scope.identity, {"loop": [*self.id[:2], count], "place": place})
         return call_name(self._scope.run.name, label, digest, 1)
 
     async def _origin_of(self, stored: StoredCall) -> Origin:

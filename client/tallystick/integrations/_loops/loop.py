@@ -19,6 +19,7 @@ from tallystick._blocking.portal import BorrowedPortal
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
+from tallystick.integrations._loops.agent_context import check_context, outline
 from tallystick.integrations._loops.approved_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations._loops.changes import (
     ToolCalls,
@@ -37,10 +38,6 @@ from tallystick.integrations._loops.options import (
 from tallystick.integrations._loops.ports import PortCheck
 from tallystick.integrations._loops.races import check_race, take_count
 from tallystick.integrations._loops.series import Series
-from tallystick.integrations._loops.tool_checks import (
-    check_context,
-    outline,
-)
 from tallystick.integrations._loops.uncounted_calls import note_durable_loop, watching_calls
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import APPROVAL, is_of_program
@@ -69,6 +66,8 @@ NOT_MADE: Final = "The turn ended before this call could begin, so it has not be
 UNRELEASED: Final = "This call has finished, but the turn ended before its result was released."
 
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
+
+_SECOND_CALL: Final = 2
 
 SCOPES_WITH_LOOPS: Final[WeakSet[Scope]] = WeakSet()
 _open_loops: Final[set[tuple[Scope, str]]] = set()
@@ -133,6 +132,7 @@ class Loop:
         is_tool: bool = False,
         arguments: object = None,
         context: object = None,
+        is_approved: bool = False,
         is_effect: bool = False,
         only_asks: bool = False,
         is_blocking: bool = False,
@@ -145,7 +145,8 @@ class Loop:
             may_suspend: a wait in `body` suspends the run, and `body` then runs again from its top.
             is_tool: `body` calls a tool, which may have effects and may suspend the run.
             arguments: those that the model has chosen for that tool.
-            context: what that tool gets from the program, such as dependencies.
+            context: what the tool or the graph gets from the program, such as dependencies.
+            is_approved: the tool has got an approval. If it had asked for that itself, it keeps its steps and key.
             is_effect: the call stands for later effects, so a replay is checked here as it is before a tool.
             only_asks: `body` asks a question for the framework, and does nothing else.
             is_blocking: the tool is a plain function, which may finish after the run's cancel.
@@ -164,7 +165,7 @@ class Loop:
             await check_replaced_steps(outer, self.name, has_key=bool(cast("list[JSON]", self.id)[1]))
         if self.port_check and (is_tool or is_effect):
             await self.port_check.before_effect(label, is_stored=self.has_begun(label, place))
-        if is_tool and outer.run.replay.divergence.lost_changes and not self._replays_outcome(label, place):
+        if id(context) in outer.run.replay.divergence.lost_changes and not self._replays_outcome(label, place):
             await check_context(outer, label, context)
         self._labels.add(label)
         if self.options and self.options.price is None and (paying := execution_of(outer)):
@@ -180,7 +181,11 @@ class Loop:
         if is_tool:  # Without a limit, the begin of a call may be missing after a crash.
             self._note_start(label, place, may_have_run=not retry.limit)
 
+        first = self._first_name(label, place) if is_approved else ""
+
         async def attempt() -> Any:
+            if first and call_parts(name)[2] == _SECOND_CALL and not end.is_made_again(first):
+                _scope().identity = first
             forget_ends_before_retry(outer)
             if is_tool and retry.limit:
                 self._may_have_run[str(place)] = True
@@ -220,7 +225,7 @@ class Loop:
             turn_input=given.to_store if given else "",
             may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
         )
-        async with end.calling(label, call_digest(label, outer.inside, {"loop": self.id, "place": place})) as name:
+        async with end.calling(label, call_digest(label, outer.identity, {"loop": self.id, "place": place})) as name:
             if label == f"model/{self.name}":
                 self._replies.append(name)
                 self._last_calls.clear()
@@ -303,7 +308,7 @@ class Loop:
         return _scope().run.replay.stored.by_name.get(self._first_name(label, place))
 
     def _first_name(self, label: str, place: JSON) -> str:
-        return first_call_name(label, place, _scope().inside, self.id)
+        return first_call_name(label, place, _scope().identity, self.id)
 
     def emit(self, text: str) -> None:
         """Add a model's text to the run's output, unless this is a subagent, which writes for another model."""
@@ -352,13 +357,13 @@ class Loop:
     def replays_result(self, label: str, place: JSON) -> bool:
         """Return whether the next call at this place will get a stored result."""
         scope = _scope()
-        digest = call_digest(label, scope.inside, {"loop": self.id, "place": place})
+        digest = call_digest(label, scope.identity, {"loop": self.id, "place": place})
         name = call_name(scope.run.name, label, digest, scope.counts.lowest_free(digest))
         return scope.run.replay.has_result(name) and not (self.end and self.end.is_made_again(name))
 
     def _replays_outcome(self, label: str, place: JSON) -> bool:
         scope = _scope()
-        digest = call_digest(label, scope.inside, {"loop": self.id, "place": place})
+        digest = call_digest(label, scope.identity, {"loop": self.id, "place": place})
         failure = scope.run.replay.notes.get(FAILURE, call_key(digest, scope.counts.lowest_free(digest), 1))
         return failure is not None or self.replays_result(label, place)
 
@@ -371,16 +376,19 @@ class Loop:
         *,
         is_blocked: bool = False,
         is_hosted: bool = False,
+        metadata: JSON = None,
     ) -> bool:
         """Ask a person whether a tool may be called. The step around the question ties its answer to this place.
 
         Args:
             is_blocked: no earlier execution can have made the call, even if it had this approval.
             is_hosted: the model's provider makes the call, so it has no step.
+            metadata: what the tool wants the person to know. It must be the same in each replay.
         """
 
         async def ask() -> object:
-            return await cast("Any", _scope().run.given_agent).ask({"tool": tool, "arguments": _storable(shown)})
+            question = {"tool": tool, "arguments": _storable(shown), **({"metadata": metadata} if metadata else {})}
+            return await cast("Any", _scope().run.given_agent).ask(question)
 
         was_asked, name = self.has_begun(f"approval/{tool}", place), self._first_name(f"tool/{tool}", place)
         made = None if was_asked else self._stored(f"tool/{tool}", place)

@@ -39,7 +39,7 @@ def with_first_defaults(loop: Loop, place: JSON, sent: object, value: Any, schem
         return value
     with suppress(ValueError):
         sent = json.loads(sent or "{}") if isinstance(sent, str) else sent
-    notes, key = scope.run.replay.notes, digest_of([scope.inside, loop.id, tool, place, model_output_digest(sent)])
+    notes, key = scope.run.replay.notes, digest_of([scope.identity, loop.id, tool, place, model_output_digest(sent)])
     first = note.value if (note := notes.get(DEFAULTS, key)) else {}
     walk = _Walk(dict(first.get("fields", {})), unstated_defaults(sent, schema))
     value = walk.restored(value, "", (), is_made=False)

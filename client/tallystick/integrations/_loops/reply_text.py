@@ -41,7 +41,7 @@ class ReplyText:
 
     def add(self, text: str) -> None:
         """Record what that call has emitted."""
-        digest = call_digest(self._label, self._scope.inside, {"loop": self._loop.id, "place": self._place})
+        digest = call_digest(self._label, self._scope.identity, {"loop": self._loop.id, "place": self._place})
         count = max(1, self._scope.counts.lowest_free(digest) - 1)
         self._calls[call_name(self._scope.run.name, self._label, digest, count)] = text
 
@@ -51,7 +51,7 @@ class ReplyText:
         if not (execution := execution_of(scope)) or execution.suspension.over.done() or REFUSE_WRITE.get():
             return
         # A hook can make a reply without calling the model.
-        names = [*self._calls] or [first_call_name("reply", self._step, scope.inside, self._loop.id)]
+        names = [*self._calls] or [first_call_name("reply", self._step, scope.identity, self._loop.id)]
         note = notes.get(BEGUN, key := digest_of(["revision", names[-1], self._revisions + 1]))
         shown = note.value["text"] if note else digest_of("".join(self._calls.values()))
         self._calls = {**dict.fromkeys(names, ""), names[-1]: text}

@@ -32,13 +32,13 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.errors import Invalid, QuotaExceeded, Refused, TallystickError
+from tallystick.integrations._loops.agent_context import outline
 from tallystick.integrations._loops.cut_calls import PartialUsage, note_ended_call, note_open_call, write_notes_soon
 from tallystick.integrations._loops.errors import ends_turn, is_cancelled, refusal_in
 from tallystick.integrations._loops.late_results import keep_worker, warn_of_late_end
 from tallystick.integrations._loops.missed_answers import MissedAnswers, lost_answer_error
 from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.options import LoopOptions
-from tallystick.integrations._loops.tool_checks import outline
 from tallystick.integrations._loops.uncounted_calls import watching_calls
 from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.effect_inputs import content_digest

@@ -35,6 +35,7 @@ from tallystick._model.thread_names import owner_mark
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
+from tallystick.integrations._loops.agent_context import check_skipped, find_change, outline, snapshot
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.inputs import NEW_TURN, LoopInput
 from tallystick.integrations._loops.loop import (
@@ -48,7 +49,6 @@ from tallystick.integrations._loops.loop import (
 )
 from tallystick.integrations._loops.missed_answers import lost_answer_error
 from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions, Price, StepOptions
-from tallystick.integrations._loops.tool_checks import outline
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest, prompt_digest
@@ -252,7 +252,7 @@ class _Turn:
         """Its thread is that of a subagent or of a key, so other turns won't know of its tool calls."""
         self._scope, self._loop, self._options, self._config, self._context = scope, loop, options, config, context
         self._execution = cast("Execution", scope.run.execution)
-        self._home: list[Any] = [scope.inside, loop.id]
+        self._home: list[Any] = [scope.identity, loop.id]
         """The step and the loop in which the turn began. After `keep`, they are those of the earlier code."""
         self._name = ""
         self._checked_answers: dict[str, int] = {}
@@ -263,6 +263,7 @@ class _Turn:
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
         if graph.cache is None:
             self._graph.cache_policy = CachePolicy(key_func=check_task_call)
+        self._context_at_start = snapshot(context)
         self._stored_tasks: set[str] = set()
         self._tasks: GraphTasks | None = None
         self._checkpoints = 0
@@ -283,11 +284,15 @@ class _Turn:
         return digest_of(["shape", self._name])
 
     @property
+    def _context_key(self) -> str:
+        return digest_of(["context", self._name])
+
+    @property
     def _unsaved(self) -> UnsavedTurn:
         return UnsavedTurn(self._scope.run.replay.notes, self._name)
 
     async def _begin(self, thread_id: str) -> list[object]:
-        run, home = self._scope.run, [self._scope.inside, self._loop.id]
+        run, home = self._scope.run, [self._scope.identity, self._loop.id]
         if self._has_own_thread and self._loop.is_subagent:
             thread_id = f"{cast('Agent', run.given_agent).name}/{digest_of([run.effect_seed, run.name, *home])}"
         newest = await self._saver.aget_tuple({"configurable": {"thread_id": thread_id}})
@@ -309,6 +314,8 @@ class _Turn:
         self._name = digest_of([self._scope.run.name, *self._home])
         note = self._scope.run.replay.notes.get(BEGUN, self._shape_key)
         self._stored_shape = note.value["shape"] if note else shape
+        if note := self._scope.run.replay.notes.get(BEGUN, self._context_key):
+            check_skipped(self._context, note.value)
         if REFUSE_WRITE.get():  # `check_runs` enters no step, so it wouldn't get to this check.
             calling, if_over = self._execution.suspension.calling(self._scope), suppress(Conflict)
             with calling, self._scope.order.looking(), outside_runs(), if_over:
@@ -358,7 +365,7 @@ class _Turn:
     async def _stored_begin(self) -> Any:
         """Return the result of the turn's first step, or None if that isn't stored."""
         scope = self._scope
-        if not scope.run.replay.has_result(name := first_call_name("graph.begin", 0, scope.inside, self._loop.id)):
+        if not scope.run.replay.has_result(name := first_call_name("graph.begin", 0, scope.identity, self._loop.id)):
             return None
         with self._execution.suspension.calling(scope), scope.order.looking(), outside_runs():
             found = await scope.run.replay.log.find(name)
@@ -406,14 +413,16 @@ class _Turn:
         """Make a later step of the turn. A decision to keep its first step holds for this one too."""
         scope, notes = self._scope, self._scope.run.replay.notes
         name_in = partial(first_call_name, label, place)
-        own, stored = name_in(scope.inside, self._loop.id), name_in(*self._home)
+        own, stored = name_in(scope.identity, self._loop.id), name_in(*self._home)
         kept = notes.get(KEPT, key := digest_of(own))
         if own == stored and kept:  # That decision has been withdrawn.
             notes.withdraw([kept])
         elif own != stored and not (kept and kept.value["stored"] == stored):
             notes.replace(KEPT, key, {"stored": stored, "outer": [each.id for each in scope.chain[1:]]})
         call = partial(self._loop.call, label, place, body, ONE_ATTEMPT, may_suspend=True)
-        return await (call(only_asks=True, on_outcome=partial(self._note_answer, asked)) if asked else call())
+        return await (
+            call(only_asks=True, on_outcome=partial(self._note_answer, asked)) if asked else call(context=self._context)
+        )
 
     def _note_answer(self, asked: _Asked, answer: object) -> None:
         is_untyped = asked["schema"].keys() <= {YES_AND_NO}
@@ -701,8 +710,18 @@ class _Turn:
 
     def _kept_output(self, ns: str, checkpoint_id: str, writes: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
         self._note_shape()
+        self._note_context()
         check_secrets(self._scope.run, self._saver, writes)
         return self._tasks.without_rival_edges(ns, checkpoint_id, writes) if self._tasks else writes
+
+    def _note_context(self) -> None:
+        """Note a change of the context before a task's result is stored, since a replay skips that task."""
+        if self._context is not None and (
+            change := find_change("a graph's task", self._context, self._context_at_start)
+        ):
+            run = self._scope.run
+            if not (note := run.replay.notes.get(BEGUN, self._context_key)) or note.value != change:
+                run.loop.call_soon_threadsafe(run.replay.notes.replace, BEGUN, self._context_key, change)
 
     def _note_shape(self) -> None:
         """Note the graph before a checkpoint or a finished task stores one of its edges."""
@@ -835,7 +854,8 @@ class _Turn:
             state = await self._state(checkpoint_id)
         if state.metadata is None:
             raise NotFound(
-                f"the output of this turn has been removed from thread {self._thread_id!r}. To keep it in the run, "
+                f"the output of this turn has been removed from thread {self._thread_id!r}. Retention spares a thread "
+                "whose id is the agent's name, or begins with that name and a slash. To keep the output in the run, "
                 "call run_graph in a step that returns what you need"
             )
         names, values = self._graph.output_channels, state.values

@@ -30,6 +30,7 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
+from tallystick.integrations._loops.agent_context import check_skipped
 from tallystick.integrations._loops.cut_calls import PartialUsage
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.errors import refusal_in, unsupported
@@ -39,7 +40,7 @@ from tallystick.integrations._loops.options import LoopOptions
 from tallystick.integrations._loops.ports import check_own_reply
 from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
-from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_skipped_tool, checked_tool
+from tallystick.integrations._loops.tool_checks import HOOK_WARNING, checked_tool
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
 from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.values import Suspended
@@ -350,7 +351,7 @@ class DurableCopies:
         )
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if spent is None:
-            check_skipped_tool(tool.name, context.context, stored)
+            check_skipped(context.context, stored)
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
             context.usage.add(skipped := deserialize_usage(stored["usage"]))
             tally(context.usage, skipped)

@@ -63,7 +63,7 @@ class SavedTurns:
         """
         if self._loop.has_begun("session/read", place) or not (found := await self._find()):
             return present
-        earlier = await self._result(first_call_name("session/read", place, self._scope.inside, found[1]["loop"]))
+        earlier = await self._result(first_call_name("session/read", place, self._scope.identity, found[1]["loop"]))
         return present if earlier is None else earlier
 
     async def stand_in(self, items: Sequence[Any], store: Callable[[], Awaitable[None]] | None) -> bool:
@@ -86,7 +86,7 @@ class SavedTurns:
 
     async def store_stand_in(self) -> None:
         """If a new turn was taken for this one, save it now. The replay has reached both, so they are two turns."""
-        name = first_call_name("session/add", None, self._scope.inside, self._loop.id)
+        name = first_call_name("session/add", None, self._scope.identity, self._loop.id)
         if store := self._scope.stand_ins.get(name):
             await store()
             del self._scope.stand_ins[name]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
@@ -44,6 +45,7 @@ from tallystick._model.json import JSON
 from tallystick._util.shield import shield
 from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import TallystickError
+from tallystick.integrations._loops.agent_context import check_skipped, outline
 from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled, unsupported
 from tallystick.integrations._loops.late_results import ToolThreads, as_job
@@ -53,7 +55,7 @@ from tallystick.integrations._loops.options import LoopOptions, Price, StepOptio
 from tallystick.integrations._loops.ports import check_own_reply
 from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
-from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_skipped_tool, checked_tool, outline
+from tallystick.integrations._loops.tool_checks import HOOK_WARNING, checked_tool
 from tallystick.integrations._loops.uncounted_calls import watching_calls
 from tallystick.integrations.pydantic_ai._checks import (
     has_model_hooks,
@@ -71,6 +73,7 @@ from tallystick.runs.current import CURRENT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.retry import mark_final
+from tallystick.workflows.code import EXECUTING
 from tallystick.workflows.current_run import current_run
 from tallystick.workflows.execution import Execution, execution_of
 from tallystick.workflows.values import Suspended
@@ -97,6 +100,8 @@ class _AgentRun:
     """That of the last reply, while a hook or validator can still change or reject it."""
     outcomes: dict[str, Callable[[], Outcome | None]] = field(default_factory=dict)
     """By their ids, what the last reply's tool calls have returned or raised. Only a cut turn has to decode that."""
+    approval_metadata: dict[str, JSON] = field(default_factory=dict)
+    """By their places, what the tools have passed to `ApprovalRequired`, as it is stored."""
     tool_places: dict[str, JSON] = field(default_factory=dict)
     """By their ids, the places of the last reply's tool calls that the agent has reached."""
 
@@ -120,6 +125,14 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     values even if a deploy has changed them since, in which case the run gets a warning. That includes the fields of a
     nested object. An object that could be any of several classes in a union gets the new values, also with a warning.
     If the tool no longer takes an approved argument, the run fails.
+
+    A tool that raises `ApprovalRequired` runs again from its top after a yes, with the same effect key and the stored
+    results of its steps. The question shows the error's `metadata`. To choose the threads for the tools of a
+    `DynamicToolset`, use `UseThreadExecutor`.
+
+    A replay doesn't repeat a finished tool's changes to `deps`. If they were to the public data of `deps` or of its
+    dataclasses and models, a strict run is held before its next tool, and `repeat` continues without them. A change to
+    a private attribute, or directly within another object, only gives a warning. Deeper changes aren't noticed.
 
     If a turn is cut off, a reply that hooks or validators have yet to pass is withdrawn from the output and isn't
     saved. Any `Hooks` object counts as such a check. An answer from an output tool isn't in the output, so `emit` it.
@@ -207,7 +220,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     def _counted_id(self, kind: str) -> str | None:
         if (scope := CURRENT.get()) is None or not scope.run.workflow:
             return None
-        name = f"{kind} {scope.run.name} {scope.inside} {self.name}"
+        name = f"{kind} {scope.run.name} {scope.identity} {self.name}"
         name += "".join(each.race for each in contestants_in(scope))  # A replayed loser may not take its count.
         if (turn := OPEN_TURN.get()) and turn.place and turn.place.scope is scope:  # Nor may a cancelled turn.
             name += turn.place.id
@@ -231,6 +244,11 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> AgentRunResult[Any]:
         if not self.in_durable_context:
+            if EXECUTING and threading.current_thread() is not threading.main_thread():
+                warn_once(
+                    f"agent {self.name!r} runs on a thread that is not part of a run, so its calls aren't stored. If a "
+                    "workflow has given this thread its work, await the agent in that workflow instead"
+                )
             return await super().wrap_run(ctx, handler=handler)
         around, key = _RUNNING.get(), (ctx.metadata or {}).get(_KEY)
         if (turn := OPEN_TURN.get()) and turn.place:
@@ -460,14 +478,24 @@ class _Step:
         chosen = next((each.args_as_dict() for each in calls if each.tool_call_id == ctx.tool_call_id), None)
         turn = loop.given.count if loop.given else 0
         call = partial(loop.call, is_tool=is_tool, arguments=chosen, is_blocking=blocks, background=background)
-        stored = await call(label, place, attempt, retry, context=ctx.deps, on_outcome=keep)
+        stored = await call(
+            label,
+            place,
+            attempt,
+            retry,
+            context=ctx.deps if is_tool else None,
+            is_approved=is_tool and ctx.tool_call_approved,
+            on_outcome=keep,
+        )
+        if is_tool and stored["kind"] == "approval_required" and (running := _RUNNING.get()):
+            running.approval_metadata[str(place)] = stored.get("metadata")
         if isinstance(kind, durable.ModelRequestId):
             check_own_reply(self.name, stored, is_openai=False)
             if loop.given and loop.given.count != turn:  # The requests have got the times of another turn.
                 _restore_requests(loop, ctx)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
         if is_tool and spent is None:
-            check_skipped_tool(params.name, ctx.deps, stored)
+            check_skipped(ctx.deps, stored)
         if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
             ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
             added += skipped
@@ -488,7 +516,8 @@ async def _approve(
 ) -> bool | ToolApproved | ToolDenied:
     place, tool, arguments = _place(ctx, call.tool_call_id), call.tool_name, call.args_as_dict()
     schema = ctx.tools[tool].parameters_json_schema if tool in ctx.tools else {}
-    if not await loop.approve(place, tool, arguments, schema, is_blocked=is_blocked):
+    metadata = running.approval_metadata.pop(str(place), None) if (running := _RUNNING.get()) else None
+    if not await loop.approve(place, tool, arguments, schema, is_blocked=is_blocked, metadata=metadata):
         text = loop.refusal_text(place)
         return False if text == DECLINED else ToolDenied(text)
     restored = loop.restored_arguments(place, tool, arguments, schema)

@@ -149,6 +149,7 @@ class TallystickConversationStore(Connected, ConversationStore):
         """Load or begin a conversation for one run of an agent. This needs Pydantic AI 2.82.
 
         If a workflow's turn is cancelled or times out after a tool call, it is saved as far as it got, in `scope`.
+        So is a complete answer that has used up a budget, unless a hook or validator could change it.
         If another turn was saved meanwhile, a workflow's `save(result)` appends this one. It still conflicts after a
         deletion, if deferred tool calls lie between the turns, or if this one has rewritten the history.
 
@@ -160,7 +161,7 @@ class TallystickConversationStore(Connected, ConversationStore):
 
         def digests(caller: Scope) -> list[str]:
             identity = self._identity(caller, conversation_id)
-            return [call_digest(label, caller.inside, identity) for label in (_READ, _SAVE)]
+            return [call_digest(label, caller.identity, identity) for label in (_READ, _SAVE)]
 
         return open_turn(self, conversation_id, scope, digests)
 

@@ -161,7 +161,7 @@ class Candidates:
                 continue  # The step had its name before that one was called.
             if unasked := await self._stored.unasked(scope, label):
                 # 0.3.0 didn't store what is an effect.
-                same = call.step and call_digest(label, scope.inside, call.step.identity)
+                same = call.step and call_digest(label, scope.identity, call.step.identity)
                 found += [each for each in unasked if each.origin.effect == STEP or call_parts(each.name)[1] == same]
         return found
 

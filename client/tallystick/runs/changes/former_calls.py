@@ -165,7 +165,7 @@ def _forms(call: Call) -> Iterator[tuple[JSON, _Defaults, Callable[[], str]]]:
     if step_call := call.step:
         for names in dict.fromkeys([step_call.step.identified_by, None]):
             arguments = step_call.step.as_json(step_call.arguments, names)
-            digest_now = partial(call_digest, call.label, call.caller.scope.inside, arguments)
+            digest_now = partial(call_digest, call.label, call.caller.scope.identity, arguments)
             yield arguments, _defaults(step_call, arguments), digest_now
     elif call.values and call.digest_now:
         yield call.values.json, _field_defaults(call.values.objects, call.values.json), call.digest_now

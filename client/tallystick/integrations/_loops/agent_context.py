@@ -1,0 +1,157 @@
+"""Describe the context or dependencies of an agent, and notice that a replay has lost a tool's change to them.
+
+They may contain secrets and connections, so only digests of them are stored, and a change can't be restored.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import fields, is_dataclass
+from datetime import date
+from enum import Enum
+from functools import cached_property
+from itertools import islice
+from numbers import Number
+from pathlib import PurePath
+from types import SimpleNamespace
+from typing import Any, Final, NamedTuple, cast
+from uuid import UUID
+
+from pydantic import BaseModel
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick.runs.call import Call
+from tallystick.runs.current import CURRENT
+from tallystick.runs.identity import call_name
+from tallystick.runs.notes import BEGUN
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.races.contestants import contestants_in
+from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.stored_calls import StoredCall
+from tallystick.workflows.execution import execution_of
+
+_CHANGED_CONTEXT: Final = "tallystick_changed_context"
+_WARNING: Final = (
+    "the agent's context or dependencies have changed during {}. A replay skips what has finished, so that change is "
+    "gone after an approval or a restart. Return the data, or write it to the state"
+)
+_OUTLINED_VALUES: Final = 2000
+_SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)
+
+
+class Snapshot(NamedTuple):
+    """The digests of a context.
+
+    Attributes:
+        data: covers the public attributes of the context, and of the dataclasses and models in it.
+        whole: also covers their private ones, and the public ones of other objects. These are often caches or clients.
+    """
+
+    data: str
+    whole: str
+
+
+def snapshot(context: object) -> Snapshot:
+    """Return the digests of a context as it is now."""
+    try:
+        return Snapshot(_digest(context, is_whole=False), _digest(context, is_whole=True))
+    except Exception:  # noqa: BLE001 - another thread is changing it, or a proxy in it refuses to be read
+        return Snapshot("", "")
+
+
+def find_change(during: str, context: object, before: Snapshot) -> dict[str, JSON]:
+    """If the context has changed during a tool or a task, log a warning, and return what `check_skipped` needs."""
+    if (after := snapshot(context)) == before:
+        return {}
+    warn_once(_WARNING.format(during))
+    return {_CHANGED_CONTEXT: {"during": during, "before": before.data, "after": [*after]}}
+
+
+def check_skipped(context: object, stored: Mapping[str, Any]) -> None:
+    """Give the run a warning if a replay has skipped a tool or a task whose change to the context is missing now."""
+    if not isinstance(change := stored.get(_CHANGED_CONTEXT), dict):
+        return
+    run, now, after = cast("Scope", CURRENT.get()).run, snapshot(context), Snapshot(*change["after"])
+    if now != after:
+        run.warn(_WARNING.format(change["during"]))
+    if now.data == change["before"] != after.data and after.data:  # With other content, other code may share it.
+        run.replay.divergence.lost_changes[id(context)] = change["during"], context
+
+
+async def check_context(scope: Scope, label: str, context: object) -> None:
+    """Hold a strict run before a tool or a graph gets a context that lacks such a change."""
+    notes, divergence, execution = scope.run.replay.notes, scope.run.replay.divergence, execution_of(scope)
+    if not (execution and divergence.is_strict and divergence.decide):
+        return
+    skipped, _ = divergence.lost_changes[id(context)]
+    key = digest_of([_CHANGED_CONTEXT, skipped])  # One decision covers all changes of that tool.
+    if (
+        notes.get(BEGUN, key)
+        or execution.cancellation.is_wanted
+        or any(each.has_lost for each in contestants_in(scope))
+    ):
+        return
+    problem = (
+        f"it calls {label} with a context or dependencies that lack what {skipped} had changed in them. For "
+        "later runs, return such data or write it to the state, and give a cache a name that begins with an underscore"
+    )
+    call = Call(scope.caller(), label, "", name=key, key=key, remedy="Cancel this run")
+    passed = StoredCall(call_name(scope.run.name, label, key, 1), key, can_be_kept=False)
+    with execution.suspension.calling(scope), outside_runs():
+        if decision := await divergence.decide(call, [passed], problem):
+            notes.replace(BEGUN, key, {}, [decision.hold])
+
+
+def outline(context: object) -> list[str]:
+    """Describe the plain data in an agent's context or dependencies, from the top down. Connections aren't entered."""
+    values, found = [getattr(context, "__dict__", context)], []
+    for value in values:
+        data = getattr(value, "__dict__", value) if _is_record(value) else value
+        if is_dataclass(data):  # It has slots.
+            data = [getattr(data, each.name, None) for each in fields(data)]
+        if isinstance(data, dict | list | tuple | set | deque):
+            found.append(f"{len(data)} items")
+            if not isinstance(data, set):  # Its order differs between processes.
+                parts = data.items() if isinstance(data, dict) else data
+                values.extend(islice(parts, _OUTLINED_VALUES - len(values)))
+        else:
+            found.append(str(data) if isinstance(data, _SCALARS) else type(data).__name__)
+    return found
+
+
+def _digest(context: object, *, is_whole: bool) -> str:
+    """Unlike `outline`, leave out None and the objects that aren't entered, so that a lazy client is no change."""
+    values: list[tuple[str, object, int]] = [("", context, int(is_whole))]
+    found: list[object] = []
+    for path, value, objects_left in values:
+        parts: Iterable[tuple[object, object]] = ()
+        is_object = False
+        if isinstance(value, _SCALARS):
+            found.append((path, str(value)))
+        elif isinstance(value, dict | list | tuple | set | deque):
+            found.append((path, len(value)))
+            if not isinstance(value, set):
+                parts = enumerate(value.items() if isinstance(value, dict) else value)
+        elif _is_record(value) or value is context:
+            parts = _attributes(value, with_private=is_whole)
+        elif is_object := objects_left > 0:
+            parts = _attributes(value, with_private=False)
+        inner = islice(parts, _OUTLINED_VALUES - len(values))
+        values += [(f"{path}/{name}", each, objects_left - is_object) for name, each in inner]
+    return digest_of(repr(found))
+
+
+def _attributes(value: object, *, with_private: bool) -> Iterator[tuple[str, object]]:
+    kind = type(value)
+    slots = [name for each in kind.__mro__ for name in vars(each).get("__slots__", ()) if not name.startswith("__")]
+    private = kind.__private_attributes__ if issubclass(kind, BaseModel) else ()
+    own = dict(getattr(value, "__dict__", {}))
+    for name in (*own, *slots, *private):
+        if (with_private or not name.startswith("_")) and not isinstance(getattr(kind, name, None), cached_property):
+            yield name, own[name] if name in own else getattr(value, name, None)
+
+
+def _is_record(value: object) -> bool:
+    return is_dataclass(value) or isinstance(value, BaseModel | SimpleNamespace)
