@@ -1,6 +1,7 @@
 """`run_agent` and `run_agent_streamed` on a simulated cluster."""
 
 import asyncio
+from contextlib import nullcontext, suppress
 
 import agents
 import pytest
@@ -104,8 +105,8 @@ class TestLoop(LoopChecks, DeployedQuestions, InterruptedLoops, ParallelTurns):
 def test_an_agent_as_a_tool_repeats_nothing_after_its_approval(on_stream):
     model = calling("clerk", {"input": "buy"})
     boss = Agent(name="boss", model=model, tools=[bot().as_tool("clerk", "Buys.", on_stream=on_stream)])
-    assert execute(lambda _: answer(boss), [True]) == "ok"
-    assert model.calls[-1].input[-1]["output"] == "done: buy"
+    assert execute(lambda _: answer(boss, context={"user": 7}), [True]) == "ok"
+    assert (model.calls[-1].input[-1]["output"], PROGRAM["warnings"]) == ("done: buy", ())
     assert list(world.bank.values()) == [9, 9, -5]
     assert set(world.begun.values()) == {1}
 
@@ -130,6 +131,20 @@ def test_a_handoff_and_a_turn_of_the_last_agent_with_a_named_model(wrap):
 
     assert execute(body) == ["paid", "bye"]
     assert list(world.begun.values()) == [1]
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_a_turn_that_exceeds_max_turns_is_saved_once_as_far_as_it_got(is_retried):
+    most = iter([1, 5, 5] if is_retried else [1, 1])
+
+    async def body(agent):
+        session = TallystickSessions(agent.client).session("ann")
+        with nullcontext() if is_retried else suppress(agents.MaxTurnsExceeded):
+            await run_agent(bot(), "twice", session=session, max_turns=next(most))
+        return [text for each in await session.get_items() if (text := message(each).text)]
+
+    assert execute(body, retries=is_retried) == ["twice", "booked 3", *["booked 4", "done: twice"] * is_retried]
+    assert (set(world.begun.values()), PROGRAM["warnings"]) == ({1}, ())
 
 
 def test_an_agent_in_a_guardrail_is_durable():

@@ -1,9 +1,10 @@
 """The warnings about what a tool has lost."""
 
 import pytest
-from agents import Agent, function_tool
+from agents import Agent, Runner, function_tool, handoff
 
-from tests.integrations.openai_agents.test_durable import answer, calling
+from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.openai_agents.test_durable import answer, bot, calling, scripted
 from tests.integrations.tool_warnings import ToolWarnings
 
 pytestmark = pytest.mark.slow
@@ -13,3 +14,21 @@ class TestWarnings(ToolWarnings):
     async def call(self, tool, context=None, timeout_s=None, **options):
         bot = Agent(name="bot", model=calling(tool.__name__), tools=[function_tool(tool, timeout=timeout_s)])
         await answer(bot, context=context, **options)
+
+
+@pytest.mark.parametrize("flights", [[1, 1], [1, 2]])
+def test_a_replay_warns_if_a_handoff_gives_the_context_other_values(flights):
+    left, clerk = iter(flights), Agent(name="clerk", model=scripted(["ok"]))
+    to_clerk = handoff(clerk, on_handoff=lambda wrapper: wrapper.context.append(next(left)))
+    desk = Agent(name="desk", model=calling("transfer_to_clerk"), handoffs=[to_clerk])
+    execute(lambda _: answer(desk, context=[]))
+    assert ["on_handoff has put other values" in each for each in PROGRAM["warnings"]] == [True] * (2 in flights)
+
+
+def test_a_run_warns_if_it_calls_the_runner_directly():
+    async def body(_agent):
+        await answer(bot())
+        await Runner.run(bot(), "go")
+
+    execute(body)
+    assert ["Call run_agent instead" in each for each in PROGRAM["warnings"]] == [True]

@@ -178,6 +178,25 @@ def test_a_tool_that_asks_for_its_approval_keeps_its_steps_and_its_key(has_subag
     assert PROGRAM["question"]["metadata"] == {"amount": 100}
 
 
+@pytest.mark.parametrize("later", [40, 400])
+def test_a_tool_gets_the_metadata_that_a_hook_has_shown(later):
+    price, paid = {"amount": 40}, []
+
+    class Review(AbstractCapability):
+        async def before_tool_execute(self, ctx, *, args, **_):
+            if not ctx.tool_call_approved:
+                raise ApprovalRequired(metadata={**price})
+            return args
+
+    async def book(context: RunContext) -> None:
+        paid.append(context.tool_call_metadata)
+
+    agent = Agent("test", name="boss", tools=[book], capabilities=[TallystickDurability(), Review()])
+    execute(lambda _: answer(agent), [True], lambda: price.update(amount=later))
+    assert paid == [PROGRAM["question"]["metadata"]] == [{"amount": 40}]
+    assert ["other metadata" in each for each in PROGRAM["warnings"]] == [True] * (later != 40)
+
+
 def test_a_streamed_run_suspends_and_its_handler_gets_each_event_once():
     results = []
 

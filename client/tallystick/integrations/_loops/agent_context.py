@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import fields, is_dataclass
 from datetime import date
 from enum import Enum
@@ -78,6 +79,20 @@ def check_skipped(context: object, stored: Mapping[str, Any]) -> None:
         run.warn(_WARNING.format(change["during"]))
     if now.data == change["before"] != after.data and after.data:  # With other content, other code may share it.
         run.replay.divergence.lost_changes[id(context)] = change["during"], context
+
+
+@contextmanager
+def checked_callback(name: str, place: JSON, context: object) -> Iterator[None]:
+    """Do the same if a callback, which each replay repeats, makes another change to the context than at first."""
+    scope, before = cast("Scope", CURRENT.get()), snapshot(context).data
+    yield
+    run, key, after = scope.run, digest_of([name, scope.id, place]), snapshot(context).data
+    if (note := run.replay.notes.get(BEGUN, key)) is None:
+        if after != before:
+            run.replay.notes.add(BEGUN, key, {"before": before, "after": after})
+    elif note.value["before"] == before and note.value["after"] != after:
+        run.warn(f"in a replay, {name} has put other values into the agent's context. Compute them in a step")
+        run.replay.divergence.lost_changes[id(context)] = name, context
 
 
 async def check_context(scope: Scope, label: str, context: object) -> None:

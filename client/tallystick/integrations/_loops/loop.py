@@ -387,7 +387,11 @@ class Loop:
         """
 
         async def ask() -> object:
-            question = {"tool": tool, "arguments": _storable(shown), **({"metadata": metadata} if metadata else {})}
+            question = {
+                "tool": tool,
+                "arguments": _storable(shown),
+                **({"metadata": _storable(metadata)} if metadata else {}),
+            }
             return await cast("Any", _scope().run.given_agent).ask(question)
 
         was_asked, name = self.has_begun(f"approval/{tool}", place), self._first_name(f"tool/{tool}", place)

@@ -30,7 +30,7 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.agent_context import check_skipped
+from tallystick.integrations._loops.agent_context import check_skipped, checked_callback
 from tallystick.integrations._loops.cut_calls import PartialUsage
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.errors import refusal_in, unsupported
@@ -177,7 +177,8 @@ class DurableCopies:
 
     def _handoff(self, handoff: agents.Handoff[Any, Any]) -> agents.Handoff[Any, Any]:
         async def invoke(context: Any, arguments: str) -> Agent[Any]:
-            return self.agent(await handoff.on_invoke_handoff(context, arguments))
+            with checked_callback("on_handoff", [self.loop.id, self._replies], context.context):
+                return self.agent(await handoff.on_invoke_handoff(context, arguments))
 
         return _copy(handoff, on_invoke_handoff=invoke)
 

@@ -22,6 +22,7 @@ from tallystick.integrations._loops.loop import open_loop, with_inherited
 from tallystick.integrations._loops.options import LoopOptions, Price, StepOptions
 from tallystick.integrations.openai_agents._copies import DurableCopies
 from tallystick.integrations.openai_agents._turn_session import TurnSession
+from tallystick.runs.current import CURRENT
 from tallystick.workflows.current_run import current_run
 
 ResultT = TypeVar("ResultT", RunResult, RunResultStreaming)
@@ -132,7 +133,7 @@ async def _run(
             await copies.release_text()
             if session is not None:
                 await session.store()
-        except asyncio.CancelledError:
+        except (asyncio.CancelledError, agents.MaxTurnsExceeded):
             _drop_unchecked(copies, session)
             reply = copies.final_reply if is_cancelled(copies.loop.scope) else []
             if session is not None and saves_cut_turn(copies.loop.scope):
@@ -176,6 +177,8 @@ def _durable(
         set_default_agent_runner(_SubagentRunner(runner))
     steps, task = with_inherited(steps), asyncio.current_task()
     how, context = "run_agent(..., key=...)", options.get("context")
+    if isinstance(context, agents.RunContextWrapper):  # `as_tool` passes one, with counts that differ in a replay.
+        context = context.context
     with open_loop(agent.name, key, how, task=task, prompt=prompt, context=context, options=steps) as loop:
         session_id, model = getattr(options.get("session"), "session_id", None), config.model or agent.model
         details = [agent.instructions, getattr(model, "model", model), session_id, options.get("conversation_id")]
@@ -241,6 +244,11 @@ class _SubagentRunner(AgentRunner):
 def _inherited() -> LoopOptions | None:
     """Return the options for a subagent. The first start in a loop is that of its own agent, and gets None."""
     if (copies := _AROUND.get()) is None or current_run() is None:
+        if (scope := CURRENT.get()) and scope.run.workflow and not scope.inside:
+            scope.run.warn(
+                "a workflow calls the SDK's Runner directly, so each replay repeats that agent's model calls and "
+                "tools, unless they are steps. Call run_agent instead"
+            )
         return None
     is_subagent, copies.has_started = copies.has_started, True
     return copies.options if is_subagent else None

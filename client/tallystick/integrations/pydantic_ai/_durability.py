@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import threading
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -40,7 +41,9 @@ from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.tools import ToolApproved, ToolDenied
 from pydantic_ai.toolsets import AbstractToolset
 from pydantic_ai.usage import RunUsage
+from pydantic_core import to_jsonable_python
 
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util.shield import shield
 from tallystick._util.task_cancels import clear_cancels
@@ -70,9 +73,11 @@ from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn, Outc
 from tallystick.integrations.pydantic_ai._unsaved import note_finished
 from tallystick.integrations.pydantic_ai._unused_replies import count_rejected, counted_if_cut, metered
 from tallystick.runs.current import CURRENT
+from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.retry import mark_final
+from tallystick.runs.scope import Scope
 from tallystick.workflows.code import EXECUTING
 from tallystick.workflows.current_run import current_run
 from tallystick.workflows.execution import Execution, execution_of
@@ -100,8 +105,6 @@ class _AgentRun:
     """That of the last reply, while a hook or validator can still change or reject it."""
     outcomes: dict[str, Callable[[], Outcome | None]] = field(default_factory=dict)
     """By their ids, what the last reply's tool calls have returned or raised. Only a cut turn has to decode that."""
-    approval_metadata: dict[str, JSON] = field(default_factory=dict)
-    """By their places, what the tools have passed to `ApprovalRequired`, as it is stored."""
     tool_places: dict[str, JSON] = field(default_factory=dict)
     """By their ids, the places of the last reply's tool calls that the agent has reached."""
 
@@ -126,9 +129,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     nested object. An object that could be any of several classes in a union gets the new values, also with a warning.
     If the tool no longer takes an approved argument, the run fails.
 
-    A tool that raises `ApprovalRequired` runs again from its top after a yes, with the same effect key and the stored
-    results of its steps. The question shows the error's `metadata`. To choose the threads for the tools of a
-    `DynamicToolset`, use `UseThreadExecutor`.
+    To choose the threads for the tools of a `DynamicToolset`, use `UseThreadExecutor`. To notice a subagent without an
+    adapter, this one uses `capture_run_messages`, so capture a subagent's messages yourself only inside its tool.
 
     A replay doesn't repeat a finished tool's changes to `deps`. If they were to the public data of `deps` or of its
     dataclasses and models, a strict run is held before its next tool, and `repeat` continues without them. A change to
@@ -354,10 +356,12 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         loop.tool_calls.check_reached(besides=[_place(ctx, key) for key in calls])
         # Pydantic AI makes none of these calls until all have their answers.
         is_blocked = any(loop.awaits_approval(_place(ctx, key), call.tool_name) for key, call in calls.items())
-        asked = [_approve(loop, ctx, call, is_blocked=is_blocked) for call in calls.values()]
+        shown = {key: _first_metadata(loop, ctx, call, requests.metadata.get(key)) for key, call in calls.items()}
+        asked = [_approve(loop, ctx, call, shown[key], is_blocked=is_blocked) for key, call in calls.items()]
         if running := _RUNNING.get():
             running.tool_places |= {key: _place(ctx, key) for key in calls}
-        return DeferredToolResults(approvals=dict(zip(calls, await asyncio.gather(*asked), strict=True)))
+        approvals = dict(zip(calls, await asyncio.gather(*asked), strict=True))
+        return DeferredToolResults(approvals={**approvals}, metadata={key: each for key, each in shown.items() if each})
 
     async def _emit_tokens(self, ctx: RunContext[Any], stream: AsyncIterable[AgentStreamEvent]) -> None:
         async def emitting() -> AsyncIterator[AgentStreamEvent]:
@@ -487,8 +491,6 @@ class _Step:
             is_approved=is_tool and ctx.tool_call_approved,
             on_outcome=keep,
         )
-        if is_tool and stored["kind"] == "approval_required" and (running := _RUNNING.get()):
-            running.approval_metadata[str(place)] = stored.get("metadata")
         if isinstance(kind, durable.ModelRequestId):
             check_own_reply(self.name, stored, is_openai=False)
             if loop.given and loop.given.count != turn:  # The requests have got the times of another turn.
@@ -511,12 +513,28 @@ class _Step:
         return result
 
 
+def _first_metadata(loop: Loop, ctx: RunContext[Any], call: ToolCallPart, given: object) -> Any:
+    """Return the metadata of an approval as it was first asked. A hook makes it anew in each replay."""
+    scope, place = cast("Scope", CURRENT.get()), _place(ctx, call.tool_call_id)
+    notes, key = scope.run.replay.notes, digest_of(["metadata", scope.id, loop.id, place])
+    text = json.dumps(to_jsonable_python(given, fallback=str), sort_keys=True)
+    if (note := notes.get(BEGUN, key)) is None:
+        if not given or loop.has_begun(f"approval/{call.tool_name}", place):
+            return None
+        note = notes.add(BEGUN, key, {"metadata": text})
+    if given and note.value["metadata"] != text and loop.awaits_approval(place, call.tool_name):
+        notes.warn(
+            f"the approval of {call.tool_name!r} now has other metadata than its question shows. Check that the tool "
+            "has done what was approved, which it finds in ctx.tool_call_metadata"
+        )
+    return json.loads(note.value["metadata"])
+
+
 async def _approve(
-    loop: Loop, ctx: RunContext[Any], call: ToolCallPart, *, is_blocked: bool
+    loop: Loop, ctx: RunContext[Any], call: ToolCallPart, metadata: JSON, *, is_blocked: bool
 ) -> bool | ToolApproved | ToolDenied:
     place, tool, arguments = _place(ctx, call.tool_call_id), call.tool_name, call.args_as_dict()
     schema = ctx.tools[tool].parameters_json_schema if tool in ctx.tools else {}
-    metadata = running.approval_metadata.pop(str(place), None) if (running := _RUNNING.get()) else None
     if not await loop.approve(place, tool, arguments, schema, is_blocked=is_blocked, metadata=metadata):
         text = loop.refusal_text(place)
         return False if text == DECLINED else ToolDenied(text)
