@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
 from contextvars import Context, copy_context
 from typing import Any, Final
@@ -22,10 +23,30 @@ _SIGNALS: Final = {
 }  # fmt: skip
 """By package, the exceptions with which frameworks steer or end a loop. They are named so that none is imported."""
 
+_LIMITS: Final = {"pydantic_ai": ("UsageLimitExceeded",), "agents": ("MaxTurnsExceeded",)}
+_REJECTIONS: Final = {
+    "pydantic_ai": ("UnexpectedModelBehavior",),
+    "agents": ("ModelBehaviorError", *_SIGNALS["agents"]),
+}
+
 
 def is_signal(error: Exception) -> bool:
     """Return whether a framework steers or ends its loop with this exception."""
-    return any(kind.__name__ in _SIGNALS.get(kind.__module__.partition(".")[0], ()) for kind in type(error).__mro__)
+    return _is_one_of(error, _SIGNALS)
+
+
+def is_exceeded_limit(error: BaseException) -> bool:
+    """Return whether Pydantic AI or OpenAI's SDK has ended a loop for its number of calls or tokens."""
+    return _is_one_of(error, _LIMITS)
+
+
+def ends_loop(error: Exception) -> bool:
+    """Return whether one of those two has ended a loop by a check that it repeats in each replay."""
+    return is_exceeded_limit(error) or _is_one_of(error, _REJECTIONS)
+
+
+def _is_one_of(error: BaseException, names: Mapping[str, tuple[str, ...]]) -> bool:
+    return any(kind.__name__ in names.get(kind.__module__.partition(".")[0], ()) for kind in type(error).__mro__)
 
 
 def framework_context() -> Context | None:

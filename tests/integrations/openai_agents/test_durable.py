@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import nullcontext, suppress
+from unittest.mock import patch
 
 import agents
 import pytest
@@ -21,7 +22,15 @@ from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import check_late_result, check_result_after_deadline
-from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute, replayed
+from tests.integrations.loop_checks import (
+    ENDINGS,
+    PROGRAM,
+    LoopChecks,
+    check_blocking_tool,
+    execute,
+    pay_in_step,
+    replayed,
+)
 from tests.integrations.parallel_turns import ParallelTurns
 from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
 from tests.simulated.workflows.harness import happened, has_status, simulated
@@ -135,7 +144,7 @@ def test_a_handoff_and_a_turn_of_the_last_agent_with_a_named_model(wrap):
 
 @pytest.mark.parametrize("is_retried", [False, True])
 def test_a_turn_that_exceeds_max_turns_is_saved_once_as_far_as_it_got(is_retried):
-    most = iter([1, 5, 5] if is_retried else [1, 1])
+    most = iter([1, 5, 5])  # Only a retry uses the higher limit.
 
     async def body(agent):
         session = TallystickSessions(agent.client).session("ann")
@@ -145,6 +154,48 @@ def test_a_turn_that_exceeds_max_turns_is_saved_once_as_far_as_it_got(is_retried
 
     assert execute(body, retries=is_retried) == ["twice", "booked 3", *["booked 4", "done: twice"] * is_retried]
     assert (set(world.begun.values()), PROGRAM["warnings"]) == ({1}, ())
+
+
+def test_a_relaxed_guardrail_does_not_revive_a_turn_whose_error_was_handled():
+    trips = iter([True, False])
+
+    @agents.input_guardrail(run_in_parallel=False)
+    async def guard(*_):
+        return agents.GuardrailFunctionOutput(None, tripwire_triggered=next(trips))
+
+    async def body(_agent):
+        with suppress(agents.InputGuardrailTripwireTriggered):
+            return await answer(bot().clone(input_guardrails=[guard]), "twice")
+
+    assert (execute(body), world.bank) == (None, {})
+
+
+def test_a_lower_limit_holds_the_run_before_a_fallback_repeats_a_finished_turn():
+    most = iter([5, 2, 5])
+
+    async def body(_agent):
+        try:
+            return await answer(bot(), "twice", max_turns=next(most))
+        except agents.MaxTurnsExceeded:
+            await pay_in_step(7)
+
+    async def deploy_and_roll_back(_cluster, client):
+        async with client.worker(replayed):
+            run = await client.agent("ann").start(replayed)
+            assert "had got further before" in (await is_held(run)).detail
+            assert await run.result() == "done: twice"
+        assert ["had got further before" in each for each in (await run.info()).warnings] == [True]
+
+    PROGRAM["body"] = body
+    with patch("tallystick.workflows.hold.HOLD_S", 100):
+        scenario.simulate(deploy_and_roll_back)
+    assert list(world.bank.values()) == [3, 4]
+
+
+def test_the_answer_of_an_error_handler_is_in_the_output():
+    handlers = {"max_turns": lambda _: "Too long."}
+    result = execute(lambda _: answer(bot(), "twice", max_turns=1, error_handlers=handlers))
+    assert [result] == PROGRAM["output"] == ["Too long."]
 
 
 def test_an_agent_in_a_guardrail_is_durable():

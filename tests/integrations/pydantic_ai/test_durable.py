@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 
 import pytest
 from pydantic import BaseModel, Field
@@ -16,6 +16,8 @@ from pydantic_ai import (
     Tool,
     ToolCallPart,
     UnexpectedModelBehavior,
+    UsageLimitExceeded,
+    UsageLimits,
 )
 from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.conversation_store import ConversationConflict
@@ -195,6 +197,28 @@ def test_a_tool_gets_the_metadata_that_a_hook_has_shown(later):
     execute(lambda _: answer(agent), [True], lambda: price.update(amount=later))
     assert paid == [PROGRAM["question"]["metadata"]] == [{"amount": 40}]
     assert ["other metadata" in each for each in PROGRAM["warnings"]] == [True] * (later != 40)
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+@pytest.mark.parametrize("limit", ["request_limit", "tool_calls_limit"])
+def test_only_a_retry_continues_a_turn_that_has_exceeded_its_limit(limit, is_retried):
+    most = iter([1, 5, 5])
+
+    async def body(agent):
+        store = TallystickConversationStore(agent.client)
+        with nullcontext() if is_retried else suppress(UsageLimitExceeded):
+            async with store.turn("ann") as conversation:
+                limits = UsageLimits(**{limit: next(most)})
+                await store.save(await bot().run("twice", conversation=conversation, usage_limits=limits))
+        saved = await store.load("ann")
+        assert saved.usage.requests == 3 * is_retried
+        return [each.text for each in plain(saved.messages) if each.text]
+
+    texts = execute(body, retries=is_retried)
+    assert (texts[:2], texts.count("booked 3"), texts[-1] == "done: twice") == (["twice", "booked 3"], 1, is_retried)
+    assert list(world.bank.values()) == [3, *[4] * is_retried]
+    assert sum("conversation/part" in each.name for each in PROGRAM["steps"]) == 1 + is_retried
+    assert (set(world.begun.values()), PROGRAM["warnings"]) == ({1}, ())
 
 
 def test_a_streamed_run_suspends_and_its_handler_gets_each_event_once():

@@ -33,12 +33,12 @@ class ToolCalls:
 
     def __init__(self, scope: Scope, name: str, loop_id: JSON) -> None:
         self._scope, self._name, self._id = scope, name, loop_id
-        self._number = 0
+        self.number = 0
         self._unreached: list[JSON] = []
 
     def expect(self, number: int, positions: Iterable[int]) -> None:
         """Take the number of a reply, and the positions of its tool calls."""
-        self._number, self._unreached = number, [[number, each] for each in positions]
+        self.number, self._unreached = number, [[number, each] for each in positions]
 
     def reach(self, place: JSON) -> None:
         """Record that the framework has handed over a call or its approval."""
@@ -47,8 +47,8 @@ class ToolCalls:
 
     def was_refused(self, label: str, place: JSON) -> bool:
         """Return whether an earlier execution began the next model call without this call."""
-        is_of_reply = isinstance(place, list) and place[0] == self._number and isinstance(place[1], int)
-        return is_of_reply and self._has(f"model/{self._name}", self._number + 1) and not self._has(label, place)
+        is_of_reply = isinstance(place, list) and place[0] == self.number and isinstance(place[1], int)
+        return is_of_reply and self._has(f"model/{self._name}", self.number + 1) and not self._has(label, place)
 
     def check_reached(self, besides: Collection[JSON] = ()) -> None:
         """Raise `Invalid` if the framework has refused a stored call, since the model would then make it again."""

@@ -10,6 +10,7 @@ from itertools import chain, islice
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from tallystick._frameworks import ends_loop
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.integrations._loops.uncounted_calls import setting
@@ -17,6 +18,7 @@ from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN, WINNER, Note
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.workflows.execution import Execution, execution_of
 
 _LATE_CANCEL_S: Final = 60.0
@@ -87,6 +89,33 @@ def _note_overtaken(scope: Scope, execution: Execution, loop_id: JSON) -> None:
     overtaken = (each.key for each in calls if not replay.has_result(each.name))
     if not replay.notes.get(BEGUN, key) and (keys := [*islice(chain(overtaken, ends), _OVERTAKEN_CALLS)]):
         replay.notes.add(BEGUN, key, {"calls": keys, "retries": execution.retries})
+
+
+class FrameworkError:
+    """Lets a loop that its framework has ended fail in each replay, even if a deploy relaxes that limit or guardrail.
+
+    As with a step's error, this holds only while the code handles the error, so a retry uses the new code.
+    """
+
+    def __init__(self, scope: Scope, loop_id: JSON) -> None:
+        self._scope, self._notes, self._loop_id = scope, scope.run.replay.notes, loop_id
+
+    @property
+    def _key(self) -> str:
+        return digest_of(["framework error", self._scope.id, self._loop_id])
+
+    def note(self, error: Exception) -> None:
+        """Take the error that has ended the loop."""
+        if ends_loop(error):
+            note = self._notes.get(BEGUN, self._key) or self._notes.add(
+                BEGUN, self._key, {"error": stored_error(error)}
+            )
+            self._scope.failures.add(error, [note], is_waiting=False)
+
+    def earlier(self) -> BaseException | None:
+        """Return the error that the loop must raise, instead of getting further than it has before."""
+        note = self._notes.get(BEGUN, self._key)
+        return rebuilt_error(note.value["error"]) if note else None
 
 
 class LoopEnd:

@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from tallystick._blocking.portal import BorrowedPortal
+from tallystick._frameworks import is_exceeded_limit
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
@@ -27,7 +28,13 @@ from tallystick.integrations._loops.changes import (
     check_before_approval,
     check_replaced_steps,
 )
-from tallystick.integrations._loops.ends import LoopEnd, ending_in_order, forget_ends_before_retry, is_cut_for_good
+from tallystick.integrations._loops.ends import (
+    FrameworkError,
+    LoopEnd,
+    ending_in_order,
+    forget_ends_before_retry,
+    is_cut_for_good,
+)
 from tallystick.integrations._loops.inputs import LoopInput
 from tallystick.integrations._loops.late_results import OpenCall, call_blocking, collect_outcomes
 from tallystick.integrations._loops.moved_keys import has_taken_key
@@ -165,6 +172,7 @@ class Loop:
             await check_replaced_steps(outer, self.name, has_key=bool(cast("list[JSON]", self.id)[1]))
         if self.port_check and (is_tool or is_effect):
             await self.port_check.before_effect(label, is_stored=self.has_begun(label, place))
+        self.check_not_ended(label, place)
         if id(context) in outer.run.replay.divergence.lost_changes and not self._replays_outcome(label, place):
             await check_context(outer, label, context)
         self._labels.add(label)
@@ -243,6 +251,27 @@ class Loop:
             if call := self._open_calls.pop(name, None):
                 call.on_outcome(result)
             return result
+
+    def check_not_ended(self, label: str, place: JSON) -> None:
+        """Raise the framework's error again if an earlier execution has ended the loop before this call."""
+        if (error := FrameworkError(_scope(), self.id).earlier()) is None or self.has_begun(label, place):
+            return
+        # A guardrail runs beside the first model call, so that call may be new although the code is unchanged.
+        if label.startswith(("tool/", APPROVAL)) or (label == f"model/{self.name}" and is_exceeded_limit(error)):
+            raise error
+
+    def unreached_reply(self) -> StoredCall | None:
+        """Return the loop's next model call, if an earlier execution has got that far and this one hasn't."""
+        later = self._stored(f"model/{self.name}", self.tool_calls.number + 1)
+        return later if later and later.id not in _scope().asked else None
+
+    def note_error(self, scope: Scope, error: Exception) -> None:
+        """Take the error that has ended the loop. If it had got further before, a fallback may repeat its work."""
+        ending = FrameworkError(scope, self.id)
+        if is_exceeded_limit(error) and not ending.earlier() and (later := self.unreached_reply()):
+            scope.run.replay.outdated.add_shortened_turn(later)
+        else:
+            ending.note(error)
 
     async def find_turn(self, label: str, place: JSON) -> None:
         """Before the loop's first call, choose its stored turn. Refuse one that may belong to a lost task."""
@@ -547,10 +576,13 @@ def open_loop(
             nullcontext() if is_in_hook or contestants else ending_in_order(scope, given.id),
         ):
             yield loop
+            if earlier := FrameworkError(scope, given.id).earlier():
+                raise earlier  # noqa: TRY301
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)
         if isinstance(error, Exception):
             given.note_failure()
+            loop.note_error(scope, error)
         for warning in loop.unsaved.warnings() if isinstance(error, Exception) and not is_dry_run() else ():
             warn_once(warning)  # The run may go on for a long time, or be a plain one.
         raise

@@ -74,6 +74,7 @@ class DurableCopies:
         self.final_reply: list[dict[str, Any]] = []
         """The items of a complete reply that asks for no tool, unless a guardrail has to check it."""
         self._held_text: list[str] = []
+        self._has_handled_error = False
         self._verdicts: dict[str, list[dict[str, Any]]] = {}
         self._agents: dict[int, Agent[Any]] = {}
         self._replies = 0
@@ -157,14 +158,25 @@ class DurableCopies:
         model = _original(given)
         return _copy(model, get_response=partial(self._respond, model), stream_response=partial(self._stream, model))
 
-    async def release_text(self) -> None:
-        """Add the text to the run's output that had to wait for the guardrails."""
+    def error_handler(self, handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        """Return a copy of a function that answers in the model's place after an error."""
+
+        def handle(details: Any) -> Any:
+            self._has_handled_error = True
+            return handler(details)
+
+        return handle
+
+    async def release_text(self, final_output: object) -> None:
+        """Add the text to the run's output that had to wait for the guardrails, or that an error handler has made."""
 
         async def emit() -> None:
             self.loop.emit(text)
 
         self.checks_output = False
         await self._keep_streamed_text()
+        if self._has_handled_error and isinstance(final_output, str):
+            self._held_text.append(final_output)
         if text := "".join(self._held_text):
             await self.loop.call(f"output/{self.loop.name}", None, emit, self.options.tool)
 

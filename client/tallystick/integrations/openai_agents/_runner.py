@@ -130,7 +130,7 @@ async def _run(
             session = options["session"] = TurnSession(session, copies.loop, options.get("context"))
         try:
             result = await run(copies.agent(agent), prompt, **options)
-            await copies.release_text()
+            await copies.release_text(result.final_output)
             if session is not None:
                 await session.store()
         except (asyncio.CancelledError, agents.MaxTurnsExceeded):
@@ -191,6 +191,8 @@ def _durable(
         copies.has_hooks, copies.usage = bool(options.get("hooks")), getattr(options.get("context"), "usage", None)
         provider = copies.provider(config.model_provider)
         options["run_config"] = replace(config, model=copies.model(config.model), model_provider=provider)
+        if handlers := options.get("error_handlers"):
+            options["error_handlers"] = {kind: each and copies.error_handler(each) for kind, each in handlers.items()}
         _AROUND.set(copies)
         try:
             yield copies

@@ -16,7 +16,15 @@ from typing import Any, Final, cast
 from weakref import WeakSet
 
 from pydantic import TypeAdapter
-from pydantic_ai import Agent, AgentRunResult, ApprovalRequired, DeferredToolRequests, DeferredToolResults, RunContext
+from pydantic_ai import (
+    Agent,
+    AgentRunResult,
+    ApprovalRequired,
+    DeferredToolRequests,
+    DeferredToolResults,
+    RunContext,
+    UsageLimitExceeded,
+)
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import EventStreamHandler
 from pydantic_ai.capabilities import AbstractCapability, UseThreadExecutor
@@ -264,7 +272,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             try:
                 with tallying(ctx.usage, counted.incr):
                     result = await super().wrap_run(ctx, handler=handler)
-            except asyncio.CancelledError:
+            except (asyncio.CancelledError, UsageLimitExceeded):
                 running.withdraw_unchecked()
                 if turn and any(each.run_id == ctx.run_id for each in turn.new_messages()):
                     turn.complete = partial(_complete, turn, running)
@@ -415,6 +423,7 @@ class _Step:
                 raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.
             if loop.tool_calls.was_refused(label, place):
                 raise ModelRetry(REFUSED)
+            loop.check_not_ended(label, place)
             if running := _RUNNING.get():
                 running.tool_places[ctx.tool_call_id] = place
         elif isinstance(kind, durable.ModelRequestId):

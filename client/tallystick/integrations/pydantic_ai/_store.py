@@ -148,8 +148,10 @@ class TallystickConversationStore(Connected, ConversationStore):
     def turn(self, conversation_id: str, *, scope: str | None = None) -> AbstractAsyncContextManager[Conversation]:
         """Load or begin a conversation for one run of an agent. This needs Pydantic AI 2.82.
 
-        If a workflow's turn is cancelled or times out after a tool call, it is saved as far as it got, in `scope`.
-        So is a complete answer that has used up a budget, unless a hook or validator could change it.
+        If a workflow's turn is cancelled, times out or exceeds its usage limits after a tool call, it is saved as far
+        as it got, in `scope`. So is a complete answer that has used up a budget, unless a hook or validator could
+        change it.
+
         If another turn was saved meanwhile, a workflow's `save(result)` appends this one. It still conflicts after a
         deletion, if deferred tool calls lie between the turns, or if this one has rewritten the history.
 

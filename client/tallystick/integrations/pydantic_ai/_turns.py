@@ -1,4 +1,4 @@
-"""Save what a turn has done if it is cancelled, so that the next turn doesn't repeat its tool calls."""
+"""Save what a turn has done if it is cut off, so that the next turn doesn't repeat its tool calls."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias
 
-from pydantic_ai import Conversation, capture_run_conversation
+from pydantic_ai import Conversation, RunUsage, UsageLimitExceeded, capture_run_conversation
 from pydantic_ai.conversation_store import ConversationStore
 from pydantic_ai.messages import ModelMessage, ModelResponse, ToolReturnPart, repair_messages
 
@@ -86,15 +86,23 @@ async def open_turn(
         OPEN_TURN.set(opened := OpenTurn(new_messages, place))
         try:
             yield await store.load(conversation_id, scope=scope) or Conversation(conversation_id=conversation_id)
-        except asyncio.CancelledError:
+        except (asyncio.CancelledError, UsageLimitExceeded) as error:
             if opened.complete:
                 await opened.complete()
             messages = opened.with_reply()
+            if is_at_limit := isinstance(error, UsageLimitExceeded):
+                if not opened.loop or opened.loop.unreached_reply():
+                    raise  # The conversation may have the whole turn already.
+                messages = [each for each in messages if each.parts]
+                if messages and messages[-1].kind == "response" and not opened.outcomes:
+                    messages.pop()  # None of its calls has begun, and a retry may make them.
             has_calls = any(each.kind == "response" and each.tool_calls for each in messages)
             has_answer = any(each.kind == "response" and each.state == "complete" for each in messages[-1:])
             is_needed = has_calls or (has_answer and is_cancelled(caller))
             if is_needed and captured.conversation and caller and saves_cut_turn(caller):
                 turn = replace(captured.conversation, deferred_tool_requests=None)
+                if is_at_limit:  # Limits count a conversation's whole usage, so no later turn could begin.
+                    turn = replace(turn, usage=RunUsage())
                 messages = _with_all_results(messages, opened.outcomes)
                 await save_rest(caller, store, turn, messages, scope)
                 withdraw_finished(conversation_id, messages)

@@ -30,6 +30,10 @@ if TYPE_CHECKING:
 
 SKIPS_ANSWER: Final = "without having come to a question that a person has answered with something other than yes"
 
+_SHORTENED_TURN: Final = (
+    "after a framework's limit has ended a turn that had got further before, so a fallback may repeat that turn's "
+    "work. This happens if a deploy lowers the limit, or if parallel turns share their usage"
+)
 _DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
 _AWAITS_OTHERS: Final = (WAIT_FOR, RESULT, RESULTS, "agent.run")
 
@@ -50,6 +54,7 @@ class OutdatedDecisions:
         """By the id of a scope, how many results its code had got before its last answered question."""
         self._unapproved = ""
         """The label of a step that a retry has made up for, if the last answer is older than its result."""
+        self._shortened_turns: list[StoredCall] = []
         self._checked: dict[str, tuple[int, ...]] = {}
         self._skips_nothing: set[tuple[str, int]] = set()
         """Both say in which states a kind of effect has passed a check, so a long loop doesn't repeat the search."""
@@ -66,6 +71,11 @@ class OutdatedDecisions:
         """Record that a question has ended with a no, a stored text or a timeout. Even these can allow an effect."""
         self._asked_seqs.add(asked_seq)
 
+    def add_shortened_turn(self, unreached: StoredCall) -> None:
+        """Record that a framework's limit has ended a turn before one of its stored model calls."""
+        self._shortened_turns.append(unreached)
+        self._notes.warn(f"a replay has continued {_SHORTENED_TURN}")
+
     async def step_to_keep(self, call: Call, passed: Sequence[StoredCall]) -> ChangedStep | None:
         """For a hold about these stored calls, return the changed step that may have caused it."""
         root, held_seq = call.caller.scope.chain[0], call.asked_seq or min((each.seq for each in passed), default=0)
@@ -79,6 +89,12 @@ class OutdatedDecisions:
         """Before a new effect, hold the run or warn if an effect or an approval has followed a replaced step."""
         root, divergence = call.caller.scope.chain[0], self._replay.divergence
         await self._check_skipped_work(call)
+        if (
+            divergence.is_strict
+            and not self._replay.before_cancel
+            and (turns := self._not_accepted(self._shortened_turns))
+        ):
+            await self._stop(call, turns[0], f"it calls {call.label} {_SHORTENED_TURN}", [each.id for each in turns])
         if call.caller.handling is not None and not call.is_kept:
             await self._check_cleanup(call)
         if self._unapproved:
