@@ -102,11 +102,8 @@ async def check_context(scope: Scope, label: str, context: object) -> None:
         return
     skipped, _ = divergence.lost_changes[id(context)]
     key = digest_of([_CHANGED_CONTEXT, skipped])  # One decision covers all changes of that tool.
-    if (
-        notes.get(BEGUN, key)
-        or execution.cancellation.is_wanted
-        or any(each.has_lost for each in contestants_in(scope))
-    ):
+    ends_here = execution.cancellation.is_wanted or any(each.has_lost for each in contestants_in(scope))
+    if ends_here or notes.get(BEGUN, key):
         return
     problem = (
         f"it calls {label} with a context or dependencies that lack what {skipped} had changed in them. For "

@@ -33,12 +33,12 @@ class ToolCalls:
 
     def __init__(self, scope: Scope, name: str, loop_id: JSON) -> None:
         self._scope, self._name, self._id = scope, name, loop_id
-        self.number = 0
+        self.reply_number = 0
         self._unreached: list[JSON] = []
 
     def expect(self, number: int, positions: Iterable[int]) -> None:
         """Take the number of a reply, and the positions of its tool calls."""
-        self.number, self._unreached = number, [[number, each] for each in positions]
+        self.reply_number, self._unreached = number, [[number, each] for each in positions]
 
     def reach(self, place: JSON) -> None:
         """Record that the framework has handed over a call or its approval."""
@@ -47,8 +47,9 @@ class ToolCalls:
 
     def was_refused(self, label: str, place: JSON) -> bool:
         """Return whether an earlier execution began the next model call without this call."""
-        is_of_reply = isinstance(place, list) and place[0] == self.number and isinstance(place[1], int)
-        return is_of_reply and self._has(f"model/{self._name}", self.number + 1) and not self._has(label, place)
+        is_of_reply = isinstance(place, list) and place[0] == self.reply_number and isinstance(place[1], int)
+        next_reply = f"model/{self._name}", self.reply_number + 1
+        return is_of_reply and self._has(*next_reply) and not self._has(label, place)
 
     def check_reached(self, besides: Collection[JSON] = ()) -> None:
         """Raise `Invalid` if the framework has refused a stored call, since the model would then make it again."""

@@ -91,7 +91,7 @@ def _note_overtaken(scope: Scope, execution: Execution, loop_id: JSON) -> None:
         replay.notes.add(BEGUN, key, {"calls": keys, "retries": execution.retries})
 
 
-class FrameworkError:
+class RememberedError:
     """Lets a loop that its framework has ended fail in each replay, even if a deploy relaxes that limit or guardrail.
 
     As with a step's error, this holds only while the code handles the error, so a retry uses the new code.
@@ -107,9 +107,8 @@ class FrameworkError:
     def note(self, error: Exception) -> None:
         """Take the error that has ended the loop."""
         if ends_loop(error):
-            note = self._notes.get(BEGUN, self._key) or self._notes.add(
-                BEGUN, self._key, {"error": stored_error(error)}
-            )
+            notes, key = self._notes, self._key
+            note = notes.get(BEGUN, key) or notes.add(BEGUN, key, {"error": stored_error(error)})
             self._scope.failures.add(error, [note], is_waiting=False)
 
     def earlier(self) -> BaseException | None:

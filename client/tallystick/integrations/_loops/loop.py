@@ -29,8 +29,8 @@ from tallystick.integrations._loops.changes import (
     check_replaced_steps,
 )
 from tallystick.integrations._loops.ends import (
-    FrameworkError,
     LoopEnd,
+    RememberedError,
     ending_in_order,
     forget_ends_before_retry,
     is_cut_for_good,
@@ -254,7 +254,7 @@ class Loop:
 
     def check_not_ended(self, label: str, place: JSON) -> None:
         """Raise the framework's error again if an earlier execution has ended the loop before this call."""
-        if (error := FrameworkError(_scope(), self.id).earlier()) is None or self.has_begun(label, place):
+        if (error := RememberedError(_scope(), self.id).earlier()) is None or self.has_begun(label, place):
             return
         # A guardrail runs beside the first model call, so that call may be new although the code is unchanged.
         if label.startswith(("tool/", APPROVAL)) or (label == f"model/{self.name}" and is_exceeded_limit(error)):
@@ -262,12 +262,12 @@ class Loop:
 
     def unreached_reply(self) -> StoredCall | None:
         """Return the loop's next model call, if an earlier execution has got that far and this one hasn't."""
-        later = self._stored(f"model/{self.name}", self.tool_calls.number + 1)
+        later = self._stored(f"model/{self.name}", self.tool_calls.reply_number + 1)
         return later if later and later.id not in _scope().asked else None
 
     def note_error(self, scope: Scope, error: Exception) -> None:
         """Take the error that has ended the loop. If it had got further before, a fallback may repeat its work."""
-        ending = FrameworkError(scope, self.id)
+        ending = RememberedError(scope, self.id)
         if is_exceeded_limit(error) and not ending.earlier() and (later := self.unreached_reply()):
             scope.run.replay.outdated.add_shortened_turn(later)
         else:
@@ -576,7 +576,7 @@ def open_loop(
             nullcontext() if is_in_hook or contestants else ending_in_order(scope, given.id),
         ):
             yield loop
-            if earlier := FrameworkError(scope, given.id).earlier():
+            if earlier := RememberedError(scope, given.id).earlier():
                 raise earlier  # noqa: TRY301
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)

@@ -420,9 +420,9 @@ class _Turn:
         elif own != stored and not (kept and kept.value["stored"] == stored):
             notes.replace(KEPT, key, {"stored": stored, "outer": [each.id for each in scope.chain[1:]]})
         call = partial(self._loop.call, label, place, body, ONE_ATTEMPT, may_suspend=True)
-        return await (
-            call(only_asks=True, on_outcome=partial(self._note_answer, asked)) if asked else call(context=self._context)
-        )
+        if asked:
+            return await call(only_asks=True, on_outcome=partial(self._note_answer, asked))
+        return await call(context=self._context)
 
     def _note_answer(self, asked: _Asked, answer: object) -> None:
         is_untyped = asked["schema"].keys() <= {YES_AND_NO}
@@ -716,12 +716,10 @@ class _Turn:
 
     def _note_context(self) -> None:
         """Note a change of the context before a task's result is stored, since a replay skips that task."""
-        if self._context is not None and (
-            change := find_change("a graph's task", self._context, self._context_at_start)
-        ):
-            run = self._scope.run
-            if not (note := run.replay.notes.get(BEGUN, self._context_key)) or note.value != change:
-                run.loop.call_soon_threadsafe(run.replay.notes.replace, BEGUN, self._context_key, change)
+        run, change = self._scope.run, find_change("a graph's task", self._context, self._context_at_start)
+        note = run.replay.notes.get(BEGUN, self._context_key)
+        if change and not (note and change.items() <= note.value.items()):
+            run.loop.call_soon_threadsafe(run.replay.notes.replace, BEGUN, self._context_key, change)
 
     def _note_shape(self) -> None:
         """Note the graph before a checkpoint or a finished task stores one of its edges."""

@@ -138,7 +138,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     If the tool no longer takes an approved argument, the run fails.
 
     To choose the threads for the tools of a `DynamicToolset`, use `UseThreadExecutor`. To notice a subagent without an
-    adapter, this one uses `capture_run_messages`, so capture a subagent's messages yourself only inside its tool.
+    adapter, this one needs tracing in OpenAI's SDK, and uses `capture_run_messages` for Pydantic AI. So capture a
+    subagent's messages yourself only inside its tool. A tool that reports its own usage gets no such warning.
 
     A replay doesn't repeat a finished tool's changes to `deps`. If they were to the public data of `deps` or of its
     dataclasses and models, a strict run is held before its next tool, and `repeat` continues without them. A change to
@@ -523,7 +524,7 @@ class _Step:
 
 
 def _first_metadata(loop: Loop, ctx: RunContext[Any], call: ToolCallPart, given: object) -> Any:
-    """Return the metadata of an approval as it was first asked. A hook makes it anew in each replay."""
+    """Return the metadata of an approval as it was first asked. A hook makes it again in each replay."""
     scope, place = cast("Scope", CURRENT.get()), _place(ctx, call.tool_call_id)
     notes, key = scope.run.replay.notes, digest_of(["metadata", scope.id, loop.id, place])
     text = json.dumps(to_jsonable_python(given, fallback=str), sort_keys=True)
