@@ -126,7 +126,9 @@ async def test_no_more_is_read_while_edits_wait_to_be_merged() -> None:
         for clock in range(1, 14):  # less than the sender drops
             last = a.documents.edit(update(1, clock, "x" * 500_000))
             await asyncio.sleep(0.01)
-        assert stream.frames.qsize() <= 3
+        sizes = [len(each) for each in stream.frames._queue]
+        assert sum(size > 500_000 for size in sizes) <= 3
+        assert sum(sizes[2:]) < 1_000_000  # The read that makes it pause can also bring several small frames.
         documents.gate.set()
         await acknowledged(a, last)
         assert a.is_like(b)
