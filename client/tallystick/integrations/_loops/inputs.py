@@ -233,6 +233,8 @@ class LoopInput:
         last, turns.last = turns.last, None
         if last and (prompt := await self._prompt_of(last[0])) != last[1]:
             turns.changed[prompt] = last[0]
+            if turn is None and last[1] == self._prompt:
+                notes.replace(BEGUN, _reworded_key(*last), {})
         if turn and notes.get(BEGUN, _kept_key(turn)):
             return
         if (taken := turns.changed.get(self._prompt)) and not (turn and await self._prompt_of(turn) == self._prompt):
@@ -248,6 +250,7 @@ class LoopInput:
         elif turn and self._is_replayed(turn):
             following = self._replay.stored.get(self._name_at(label, place, self.count + 1))
             is_early = following is not None and await self._prompt_of(following) == self._prompt
+            is_early &= notes.get(BEGUN, _reworded_key(turn, self._prompt)) is None
             if (is_early or notes.get(BEGUN, _taken_key(turn))) and await self._prompt_of(turn) != self._prompt:
                 await self._diverge(turn, place, _SHARES_KEY, _ONLY_IF_INSERTED)
             else:
@@ -464,6 +467,11 @@ class LoopInput:
 
 def _kept_key(turn: StoredCall) -> str:
     return digest_of(["input", turn.name])
+
+
+def _reworded_key(turn: StoredCall, prompt: str) -> str:
+    """Return the key of the note that the code which has begun the next turn gave both turns this prompt."""
+    return digest_of(["reworded", turn.name, prompt])
 
 
 def _taken_key(turn: StoredCall) -> str:
