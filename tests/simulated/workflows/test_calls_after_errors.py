@@ -784,8 +784,8 @@ async def test_a_last_attempt_has_that_warning_only_if_a_retry_would_repeat_it(c
     assert ["a fallback for it" in each for each in (await run.info()).warnings] == [True] * (status == "failed")
 
 
-@tallystick.step
-async def count_rows(state):
+@tallystick.step(identified_by="table")
+async def count_rows(table, state):
     state["rows"] = 5
 
 
@@ -793,7 +793,7 @@ async def count_rows(state):
 async def resets_count(agent):
     try:
         await research()
-        await count_rows()
+        await count_rows("orders")
     finally:
         await agent.append(tallystick.ops.set("/rows", 0))
 
