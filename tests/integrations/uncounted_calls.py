@@ -1,5 +1,6 @@
-"""Tests of the warning about a subagent without its adapter, for each pair of the installed frameworks."""
+"""Tests of the warning about an agent without its adapter, for each pair of the installed frameworks."""
 
+import asyncio
 from contextlib import nullcontext
 from functools import partial
 
@@ -8,7 +9,7 @@ import pytest
 import tallystick
 from tallystick.integrations._loops.loop import open_loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions
-from tallystick.integrations._loops.uncounted_calls import _add_trace_processor
+from tallystick.workflows.direct_model_calls import _add_trace_processor
 from tests.integrations.durable_scenario import simulate
 
 MODELS = tallystick.Limit("models", concurrency=1)
@@ -36,6 +37,11 @@ def warnings_of(body, budget):
 @tallystick.step
 async def report_cost():
     tallystick.usage(dollars=1)
+
+
+@tallystick.step
+async def ask_in_step(framework):
+    await SUBAGENTS[framework][0]()
 
 
 async def ask_pydantic_ai(*, is_durable=False):
@@ -130,3 +136,15 @@ class UncountedCalls:
 
         budget = {} if why in ("permit", "no budget") else BUDGET
         assert not self._warnings(inner, work, budget, {} if why == "no budget" else {"limit": MODELS})
+
+    def test_a_workflow_that_runs_an_agent_without_its_adapter_gets_one_warning(self, inner):
+        async def body():
+            await report_cost()
+            await ask()
+
+        ask, adapter = SUBAGENTS[inner]
+        assert [adapter in each and "a replay can repeat" in each for each in warnings_of(body, {})] == [True]
+
+    def test_an_agent_with_its_adapter_or_in_a_step_gets_no_warning(self, inner):
+        assert not warnings_of(partial(SUBAGENTS[inner][0], is_durable=True), {})
+        assert not warnings_of(lambda: asyncio.gather(ask_in_step(inner), report_cost()), {})

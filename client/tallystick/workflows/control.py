@@ -26,6 +26,7 @@ from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
 from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.delays import Delays
+from tallystick.workflows.direct_model_calls import DirectModelCalls
 from tallystick.workflows.ending import Ending
 from tallystick.workflows.late_spending import LateSpending
 from tallystick.workflows.new_errors import note_if_in_handler
@@ -69,6 +70,7 @@ class WorkflowControl:
         self._call_count = 0
         self._entering: list[str] = []
         self.late_spending: Final = LateSpending(stored, output, delays)
+        self.direct_model_calls: Final = DirectModelCalls()
         self._late_cancels: dict[Call, asyncio.CancelledError] = {}
         """Under a budget, a step that has returned stores its result before its caller gets the run's cancel."""
         self.ending: Final = Ending(suspension, cancellation, has_budget=bool(stored.budgeted))
@@ -80,7 +82,7 @@ class WorkflowControl:
         return self._output
 
     async def call_begins(self, call: Call) -> None:
-        self._suspension.count_call(call.caller.scope, 1)
+        self._count_call(call, 1)
         await self._suspension.check_not_over()
         main = self._code.main
         if self._cancellation.is_delivered and main is not None and asyncio.current_task() is main:
@@ -203,7 +205,11 @@ class WorkflowControl:
                 self._cancellation.note_cancel(call)
         finally:
             self._cancellation.call_ends(call, error)
-            self._suspension.count_call(call.caller.scope, -1)
+            self._count_call(call, -1)
+
+    def _count_call(self, call: Call, change: int) -> None:
+        self.direct_model_calls.check_captured(call.caller.scope, was_in_call=self._suspension.calls > 0)
+        self._suspension.count_call(call.caller.scope, change)
 
     @asynccontextmanager
     async def calling(self, scope: Scope) -> AsyncGenerator[None]:

@@ -426,12 +426,13 @@ class Execution:
         self.run.given_agent, self.run.effect_seed = agent, self._stored.token
         fill = scope.first_defaults
         function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict, fill=fill)
-        with scope.entered():
+        with scope.entered(), self.control.direct_model_calls.watching():
             code = self._code.start(function)
         self.cancellation.start(self._last_kept)
         ends: list[asyncio.Future[Any]] = [code, self.suspension.over]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         self._ended_s = self.run.loop.time()
+        self.control.direct_model_calls.check_captured(scope, was_in_call=self.suspension.calls > 0)
         await self.cancellation.wait_for_tasks()
         if self.suspension.over.done():
             # Nothing can interrupt a thread that is in a step.

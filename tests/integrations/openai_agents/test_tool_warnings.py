@@ -31,4 +31,4 @@ def test_a_run_warns_if_it_calls_the_runner_directly():
         await Runner.run(bot(), "go")
 
     execute(body)
-    assert ["Call run_agent instead" in each for each in PROGRAM["warnings"]] == [True]
+    assert ["Call its agent with run_agent" in each for each in PROGRAM["warnings"]] == [True]

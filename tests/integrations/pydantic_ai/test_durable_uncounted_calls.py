@@ -4,7 +4,8 @@ import pytest
 from pydantic_ai import Agent, capture_run_messages
 from pydantic_ai.capabilities import ProcessHistory
 
-from tallystick.integrations.pydantic_ai import TallystickDurability
+import tallystick
+from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.uncounted_calls import BUDGET, UncountedCalls, ask_pydantic_ai, warnings_of
 
@@ -32,3 +33,13 @@ def test_an_agent_in_a_hook_or_validator_needs_its_adapter_too(is_validator, is_
         assert [each.kind for each in messages] == ["request", "response"]
 
     assert ["a hook or validator" in each for each in warnings_of(body, BUDGET)] == [True] * (not is_durable)
+
+
+@pytest.mark.slow
+def test_a_turn_of_a_conversation_needs_the_adapter_even_after_a_durable_agent():
+    async def body():
+        await ask_pydantic_ai(is_durable=True)
+        async with TallystickConversationStore(tallystick.current_run().agent.client).turn("chat"):
+            await ask_pydantic_ai()
+
+    assert ["TallystickDurability" in each for each in warnings_of(body, {})] == [True]

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from tallystick._frameworks import ends_loop
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.integrations._loops.uncounted_calls import setting
+from tallystick._util.context_variables import setting
 from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN, WINNER, Note
 from tallystick.runs.races.contestants import contestants_in

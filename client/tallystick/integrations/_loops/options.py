@@ -8,8 +8,8 @@ from random import Random
 from typing import Any, Final, TypeAlias, TypedDict, cast
 
 from tallystick._model.limit import Limit
+from tallystick._util.context_variables import setting
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.uncounted_calls import setting
 from tallystick.runs.current import CURRENT, OWN_COUNTS
 from tallystick.runs.http_errors import is_rejection
 from tallystick.runs.limits.step_limit import StepLimit

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
-from tallystick.integrations._loops.uncounted_calls import setting
+from tallystick._util.context_variables import setting
 
 _TALLIES: Final[ContextVar[tuple[tuple[object, Callable[[Any], None]], ...]]] = ContextVar(
     "tallystick_tool_usage", default=()

@@ -23,9 +23,9 @@ from tallystick._client import Client
 from tallystick._model.json import JSON
 from tallystick._model.names import quote
 from tallystick._util.caller_thread import run_with_callbacks
+from tallystick._util.context_variables import setting
 from tallystick._util.must_await import must_await
 from tallystick.errors import Conflict, Invalid, TallystickError, Unavailable
-from tallystick.integrations._loops.uncounted_calls import setting
 from tallystick.integrations.langgraph import reading, runs
 from tallystick.integrations.langgraph.effect_calls import EffectCall, Slots, Taken, ToolCalls
 from tallystick.integrations.langgraph.history import History

@@ -22,8 +22,8 @@ from tallystick.integrations._loops.loop import open_loop, with_inherited
 from tallystick.integrations._loops.options import LoopOptions, Price, StepOptions
 from tallystick.integrations.openai_agents._copies import DurableCopies
 from tallystick.integrations.openai_agents._turn_session import TurnSession
-from tallystick.runs.current import CURRENT
 from tallystick.workflows.current_run import current_run
+from tallystick.workflows.direct_model_calls import OPENAI_AGENTS, warn_if_direct
 
 ResultT = TypeVar("ResultT", RunResult, RunResultStreaming)
 
@@ -246,11 +246,7 @@ class _SubagentRunner(AgentRunner):
 def _inherited() -> LoopOptions | None:
     """Return the options for a subagent. The first start in a loop is that of its own agent, and gets None."""
     if (copies := _AROUND.get()) is None or current_run() is None:
-        if (scope := CURRENT.get()) and scope.run.workflow and not scope.inside:
-            scope.run.warn(
-                "a workflow calls the SDK's Runner directly, so each replay repeats that agent's model calls and "
-                "tools, unless they are steps. Call run_agent instead"
-            )
+        warn_if_direct(OPENAI_AGENTS)  # Unlike a trace processor, this works while tracing is off.
         return None
     is_subagent, copies.has_started = copies.has_started, True
     return copies.options if is_subagent else None

@@ -82,6 +82,8 @@ async def open_turn(
         awaiting_save(place.scope, conversation_id) if place else nullcontext(),
         capture_run_conversation() as captured,
     ):
+        if place and execution and not place.scope.inside:
+            execution.control.direct_model_calls.captured = captured  # It hides the workflow's own capture.
         around = OPEN_TURN.get()
         OPEN_TURN.set(opened := OpenTurn(new_messages, place))
         try:

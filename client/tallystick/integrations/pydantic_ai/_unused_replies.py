@@ -11,9 +11,9 @@ from pydantic_ai.messages import ModelRequestAttempt
 from pydantic_ai.models import Model, StreamedResponse
 from pydantic_ai.models.wrapper import WrapperModel
 
+from tallystick._util.context_variables import setting
 from tallystick.integrations._loops.cut_calls import PartialUsage
 from tallystick.integrations._loops.options import LoopOptions
-from tallystick.integrations._loops.uncounted_calls import setting
 
 _USED: Final[ContextVar[PartialUsage | None]] = ContextVar("tallystick_pydantic_ai_stream", default=None)
 

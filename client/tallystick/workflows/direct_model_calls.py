@@ -1,0 +1,101 @@
+"""Notice that code calls a framework's model without an adapter, so that each replay would call it again.
+
+Each framework that the program has imported is watched through a public hook. OpenAI's SDK reports nothing while its
+tracing is off, and Pydantic AI shows only the first agent that starts.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from functools import cache
+from importlib import import_module
+from typing import Any, Final
+
+from tallystick._util.context_variables import setting
+from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
+from tallystick.runs.scope import Scope
+
+LANGCHAIN: Final = "LangChain"
+OPENAI_AGENTS: Final = "the OpenAI Agents SDK"
+PYDANTIC_AI: Final = "Pydantic AI"
+REMEDIES: Final = {
+    LANGCHAIN: "Call it in a graph with run_graph",
+    OPENAI_AGENTS: "Call its agent with run_agent",
+    PYDANTIC_AI: "Give its agent a TallystickDurability()",
+}
+
+_ON_CALL: Final[ContextVar[Callable[[str], None]]] = ContextVar("tallystick_on_model_call", default=lambda _name: None)
+_HANDLER: Final[ContextVar[object]] = ContextVar("tallystick_langchain_handler", default=None)
+
+
+class DirectModelCalls:
+    """Gives a run a warning if its workflow calls a model outside steps and adapters.
+
+    Attributes:
+        captured: what Pydantic AI's `capture_run_conversation` has yielded, until an agent has started in it.
+    """
+
+    def __init__(self) -> None:
+        self.captured: Any = None
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Watch the tasks and threads that the block starts."""
+        capture: Any = getattr(sys.modules.get("pydantic_ai"), "capture_run_conversation", nullcontext)
+        with capture() as self.captured, reporting_models(warn_if_direct):
+            yield
+
+    def check_captured(self, scope: Scope, *, was_in_call: bool) -> None:
+        """Call this whenever one of the run's calls begins or ends. A reply that came between calls isn't stored."""
+        if self.captured and (conversation := self.captured.conversation) is not None:
+            self.captured, new = None, conversation.messages[conversation.new_message_index :]
+            if not was_in_call and any(each.kind == "response" for each in new):
+                scope.run.replay.notes.warn(_warning(scope, PYDANTIC_AI))
+
+
+def warn_if_direct(framework: str) -> None:
+    """Take a model call of the running code."""
+    if (scope := CURRENT.get()) and scope.run.workflow and not (scope.inside or FRAMEWORK_LOOPS.get()):
+        scope.run.warn(_warning(scope, framework))
+
+
+def _warning(scope: Scope, framework: str) -> str:
+    return (
+        f"workflow {scope.run.workflow} calls a model of {framework} without an adapter, so a replay can repeat that "
+        f"call and its tools, unless they are steps. {REMEDIES[framework]}, or move the call into a step"
+    )
+
+
+@contextmanager
+def reporting_models(on_call: Callable[[str], None]) -> Iterator[None]:
+    """Pass the framework's name to a function whenever a model of LangChain or an agent of OpenAI's SDK has replied."""
+    if "agents.tracing.processor_interface" in sys.modules:
+        _add_trace_processor()
+    handler = _langchain_handler() if "langchain_core" in sys.modules else None
+    with setting(_ON_CALL, on_call), setting(_HANDLER, handler):
+        yield
+
+
+@cache
+def _langchain_handler() -> object:
+    def on_llm_end(*_: object, **_event: object) -> None:
+        if not CURRENT.is_narrowed:  # `run_graph` counts all of LangChain's calls.
+            _ON_CALL.get()(LANGCHAIN)
+
+    import_module("langchain_core.tracers.context").register_configure_hook(_HANDLER, inheritable=True)
+    members = {"run_inline": True, "ignore_chain": True, "ignore_chat_model": True, "on_llm_end": on_llm_end}
+    return type("DirectModelCalls", (import_module("langchain_core.callbacks").BaseCallbackHandler,), members)()
+
+
+@cache
+def _add_trace_processor() -> None:
+    def on_span_end(_processor: object, span: Any) -> None:
+        if span.span_data.type == "agent" and not span.error:
+            _ON_CALL.get()(OPENAI_AGENTS)
+
+    base = (tracing := import_module("agents.tracing")).TracingProcessor
+    unused = dict.fromkeys(base.__abstractmethods__, lambda *_, **__: None)
+    tracing.add_trace_processor(type("DirectModelCalls", (base,), {**unused, "on_span_end": on_span_end})())
