@@ -63,6 +63,7 @@ class World:
 
     prompt: str = "Be brief."
     is_down: bool = True
+    error: Exception | None = None
     has_block: bool = False
     question_id: str = ""
     in_tool: object = None
@@ -92,7 +93,7 @@ async def model(messages):
         for at, (name, amount) in enumerate(script[number]):
             yield ToolCall(f"{text}-{number}-{at}", name, {"amount": amount})
     elif text == "fail" and world.is_down:
-        raise tallystick.GiveUp(ConnectionError("the model is down"))
+        raise tallystick.GiveUp(world.error or ConnectionError("the model is down"))
     else:
         for token in ("done: ", text):
             yield token

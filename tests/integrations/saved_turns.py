@@ -7,7 +7,15 @@ from itertools import count
 import pytest
 
 import tallystick
-from tests.integrations.durable_scenario import INPUT_TOKENS, SCRIPTS, reply_ends, shown_output, simulate, world
+from tests.integrations.durable_scenario import (
+    INPUT_TOKENS,
+    SCRIPTS,
+    StatusError,
+    reply_ends,
+    shown_output,
+    simulate,
+    world,
+)
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status
@@ -135,6 +143,33 @@ class SavedTurns:
             assert not (await run.info()).warnings
 
         simulate(scenario)
+
+    @pytest.mark.parametrize("is_retried", [False, True])
+    def test_a_turn_is_saved_if_its_provider_is_down_after_a_tool_call(self, is_retried):
+        async def body(agent):
+            try:
+                await self.saved_turn(agent, "fail")
+            except ConnectionError:
+                world.is_down = False
+                if is_retried:
+                    raise
+            await agent.sleep(60)
+            await self.saved_turn(agent, "bye")
+            return [each.text for each in await self.conversation(agent.client, "ann") if each.text]
+
+        texts = execute(body, retries=is_retried)
+        assert texts == ["fail", "booked 2", *["done: fail"] * is_retried, "bye", "done: bye"]
+        assert (list(world.bank.values()), PROGRAM["warnings"]) == ([2], ())
+
+    def test_a_turn_that_its_provider_rejects_stays_out_of_the_conversation(self):
+        async def body(agent):
+            world.error = StatusError(400)
+            with suppress(StatusError):
+                await self.saved_turn(agent, "fail")
+            return await self.conversation(agent.client, "ann")
+
+        assert execute(body) == []
+        assert ["stopped after it had asked for pay" in each for each in PROGRAM["warnings"]] == [True]
 
     def test_the_model_learns_that_an_interrupted_tool_may_have_had_its_effect(self):
         async def scenario(_cluster, client):

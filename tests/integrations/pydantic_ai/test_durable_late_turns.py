@@ -26,6 +26,7 @@ async def say(store, text):
 @pytest.mark.parametrize(("text", "status"), [("fail", "failed"), ("buy", "waiting")])
 def test_an_overtaken_turn_is_appended_once(text, status, earlier):
     async def scenario(_cluster, client):
+        world.error = ValueError("the reply is malformed")  # After an outage, a part of the turn would be saved.
         store = TallystickConversationStore(client)
         for each in earlier:
             await say(store, each)

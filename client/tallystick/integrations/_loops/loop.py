@@ -51,6 +51,7 @@ from tallystick.runs.changes.candidates import APPROVAL, is_of_program
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_questions import call_key
+from tallystick.runs.http_errors import is_transient
 from tallystick.runs.identity import call_digest, call_name, call_parts
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT
 from tallystick.runs.pitfalls import warn_once
@@ -245,12 +246,26 @@ class Loop:
             except asyncio.CancelledError:
                 cut.set()
                 raise
+            except Exception as error:
+                if label == f"model/{self.name}" and is_transient(error) and not self.has_outage:
+                    outer.run.replay.notes.add(BEGUN, _outage_key(name), {})  # A replayed error lacks its causes.
+                raise
             self._last_calls[name] = label, result
             if given:
                 given.note_first_call(name)
             if call := self._open_calls.pop(name, None):
                 call.on_outcome(result)
             return result
+
+    @property
+    def has_outage(self) -> bool:
+        """Whether the last model call has failed because its provider was unavailable.
+
+        Such a turn is saved as far as it has got. One that the provider has rejected could make later turns fail too.
+        """
+        replay = (self.scope or _scope()).run.replay
+        failed = (each for each in self._replies[-1:] if self._last_calls[each][1] is None)
+        return any(replay.notes.get(BEGUN, _outage_key(each)) for each in failed)
 
     def check_not_ended(self, label: str, place: JSON) -> None:
         """Raise the framework's error again if an earlier execution has ended the loop before this call."""
@@ -482,6 +497,10 @@ def _storable(arguments: JSON) -> JSON:
     except Invalid:
         return json.dumps(arguments, default=repr)
     return arguments
+
+
+def _outage_key(name: str) -> str:
+    return digest_of(["outage", name])
 
 
 def _approval_key(name: str, arguments: JSON) -> str:

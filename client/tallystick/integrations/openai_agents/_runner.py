@@ -135,12 +135,7 @@ async def _run(
                 await session.store()
         except (asyncio.CancelledError, agents.MaxTurnsExceeded):
             _drop_unchecked(copies, session)
-            reply = copies.final_reply if is_cancelled(copies.loop.scope) else []
-            if session is not None and saves_cut_turn(copies.loop.scope):
-                await copies.loop.collect_outcomes()
-                if (items := copies.tool_items()) or reply:
-                    await session.store(items, reply)
-                    copies.loop.note_saved_cut(each.get("output") for each in session.lacking(items))
+            await _save_so_far(copies, session)
             raise
         except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered):
             await copies.loop.withdraw_text(only_last=False)
@@ -152,9 +147,21 @@ async def _run(
             raise
         except Exception:
             _drop_unchecked(copies, session)
+            if copies.loop.has_outage:
+                await _save_so_far(copies, session)
             raise
         copies.loop.unsaved.withdraw()
         return result
+
+
+async def _save_so_far(copies: DurableCopies, session: TurnSession | None) -> None:
+    if session is None or not saves_cut_turn(copies.loop.scope):
+        return
+    reply = copies.final_reply if is_cancelled(copies.loop.scope) else []
+    await copies.loop.collect_outcomes()
+    if (items := copies.tool_items()) or reply:
+        await session.store(items, reply)
+        copies.loop.note_saved_cut(each.get("output") for each in session.lacking(items))
 
 
 def _drop_unchecked(copies: DurableCopies, session: TurnSession | None) -> None:

@@ -120,6 +120,11 @@ class _AgentRun:
         if self.text and self.is_unchecked:
             self.text.withdraw()
 
+    def leave_to(self, turn: OpenTurn | None) -> None:
+        """Let the block of `store.turn` save this unfinished run, unless it belongs to another conversation."""
+        if turn and any(each.run_id == self.id for each in turn.new_messages()):
+            turn.loop, turn.complete = self.loop, partial(_complete, turn, self)
+
 
 _RUNNING: Final[ContextVar[_AgentRun | None]] = ContextVar("tallystick_pydantic_ai_loop", default=None)
 _RAW_OUTPUT: Final[ContextVar[object]] = ContextVar("tallystick_pydantic_ai_output", default=None)
@@ -275,8 +280,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                     result = await super().wrap_run(ctx, handler=handler)
             except (asyncio.CancelledError, UsageLimitExceeded):
                 running.withdraw_unchecked()
-                if turn and any(each.run_id == ctx.run_id for each in turn.new_messages()):
-                    turn.complete = partial(_complete, turn, running)
+                running.leave_to(turn)
                 raise
             except UnexpectedModelBehavior as error:
                 await loop.withdraw_text(only_last=True)
@@ -289,6 +293,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                     await running.text.revise("")
                 else:
                     running.withdraw_unchecked()
+                if loop.has_outage:
+                    running.leave_to(turn)
                 raise
             finally:
                 _RUNNING.set(around)
@@ -652,7 +658,7 @@ async def _complete(turn: OpenTurn, running: _AgentRun) -> None:
 
     `wrap_run` can't do this, since without a stream the tools get the cancel only after that hook has ended.
     """
-    turn.loop, turn.is_unchecked = running.loop, running.is_unchecked
+    turn.is_unchecked = running.is_unchecked
     if not ((scope := running.loop.scope) and saves_cut_turn(scope)):
         return
     await running.loop.collect_outcomes()

@@ -30,12 +30,12 @@ Outcome: TypeAlias = tuple[Any, Literal["success", "failed", "denied", "interrup
 
 @dataclass
 class OpenTurn:
-    """What a block of `store.turn` would save after a cancel.
+    """What a block of `store.turn` would save after a cancel, an exceeded limit or an outage of the model.
 
     Attributes:
         place: None outside a workflow and its tools.
         complete: sets the attributes below once the agent has stopped.
-        loop: that of the agent, if the cancel has reached it.
+        loop: that of the agent, if it has stopped early.
         reply: the model's complete answer, which the agent may not have got before that cancel.
         is_unchecked: a hook or validator has yet to pass the last reply.
         outcomes: by the ids of tool calls, what the model gets if the agent has no result for them.
@@ -49,7 +49,26 @@ class OpenTurn:
     is_unchecked: bool = False
     outcomes: dict[str, Outcome] = field(default_factory=dict)
 
-    def with_reply(self) -> list[ModelMessage]:
+    async def to_save(self, caller: Scope, error: BaseException) -> list[ModelMessage]:
+        """Return the messages that the conversation needs although this error has ended the block, if any."""
+        has_failed = isinstance(error, Exception)
+        if has_failed and not (self.loop and (isinstance(error, UsageLimitExceeded) or self.loop.has_outage)):
+            return []
+        if self.complete:
+            await self.complete()
+        messages = self._with_reply()
+        if has_failed:
+            if self.loop and self.loop.unreached_reply():
+                return []  # The conversation may have the whole turn already.
+            messages = [each for each in messages if each.parts]
+            if messages and messages[-1].kind == "response" and not self.outcomes:
+                messages.pop()  # None of its calls has begun, and a retry may make them.
+        has_calls = any(each.kind == "response" and each.tool_calls for each in messages)
+        has_answer = any(each.kind == "response" and each.state == "complete" for each in messages[-1:])
+        is_needed = has_calls or (has_answer and is_cancelled(caller))
+        return _with_all_results(messages, self.outcomes) if is_needed and saves_cut_turn(caller) else []
+
+    def _with_reply(self) -> list[ModelMessage]:
         """Return the new messages, with the complete answer in place of the part that the agent has got."""
         messages = self.new_messages()
         if self.is_unchecked:
@@ -88,24 +107,11 @@ async def open_turn(
         OPEN_TURN.set(opened := OpenTurn(new_messages, place))
         try:
             yield await store.load(conversation_id, scope=scope) or Conversation(conversation_id=conversation_id)
-        except (asyncio.CancelledError, UsageLimitExceeded) as error:
-            if opened.complete:
-                await opened.complete()
-            messages = opened.with_reply()
-            if is_at_limit := isinstance(error, UsageLimitExceeded):
-                if not opened.loop or opened.loop.unreached_reply():
-                    raise  # The conversation may have the whole turn already.
-                messages = [each for each in messages if each.parts]
-                if messages and messages[-1].kind == "response" and not opened.outcomes:
-                    messages.pop()  # None of its calls has begun, and a retry may make them.
-            has_calls = any(each.kind == "response" and each.tool_calls for each in messages)
-            has_answer = any(each.kind == "response" and each.state == "complete" for each in messages[-1:])
-            is_needed = has_calls or (has_answer and is_cancelled(caller))
-            if is_needed and captured.conversation and caller and saves_cut_turn(caller):
+        except (asyncio.CancelledError, Exception) as error:
+            if caller and (messages := await opened.to_save(caller, error)) and captured.conversation:
                 turn = replace(captured.conversation, deferred_tool_requests=None)
-                if is_at_limit:  # Limits count a conversation's whole usage, so no later turn could begin.
-                    turn = replace(turn, usage=RunUsage())
-                messages = _with_all_results(messages, opened.outcomes)
+                if isinstance(error, UsageLimitExceeded):
+                    turn = replace(turn, usage=RunUsage())  # Limits count all of it, so no later turn could begin.
                 await save_rest(caller, store, turn, messages, scope)
                 withdraw_finished(conversation_id, messages)
                 if opened.loop:
