@@ -24,8 +24,8 @@ _SIGNALS: Final = {
 """By package, the exceptions with which frameworks steer or end a loop. They are named so that none is imported."""
 
 _LIMITS: Final = {"pydantic_ai": ("UsageLimitExceeded",), "agents": ("MaxTurnsExceeded",)}
-_REJECTIONS: Final = {
-    "pydantic_ai": ("UnexpectedModelBehavior",),
+_ENDINGS: Final = {
+    "pydantic_ai": ("UnexpectedModelBehavior", *_LIMITS["pydantic_ai"]),
     "agents": ("ModelBehaviorError", *_SIGNALS["agents"]),
 }
 
@@ -42,7 +42,7 @@ def is_exceeded_limit(error: BaseException) -> bool:
 
 def ends_loop(error: Exception) -> bool:
     """Return whether one of those two has ended a loop by a check that it repeats in each replay."""
-    return is_exceeded_limit(error) or _is_one_of(error, _REJECTIONS)
+    return _is_one_of(error, _ENDINGS)
 
 
 def _is_one_of(error: BaseException, names: Mapping[str, tuple[str, ...]]) -> bool:

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import tallystick
-from tests.integrations.durable_scenario import simulate
-from tests.integrations.loop_checks import PROGRAM, execute, replayed, take_time
+from tests.integrations.durable_scenario import simulate, world
+from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed, take_time
 from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status
 from tests.simulated.workflows.test_deploys import is_held
@@ -36,20 +36,22 @@ class ToolWarnings:
         assert ["during the tool 'add'" in each for each in PROGRAM["warnings"]] == [True] * len(items)
 
     @pytest.mark.parametrize("ending", ["repeat", "cancel"])
-    def test_a_strict_run_is_held_before_a_tool_gets_a_context_without_such_a_change(self, ending):
+    @pytest.mark.parametrize("is_tool", [True, False])
+    def test_a_strict_run_is_held_before_it_acts_on_a_context_without_such_a_change(self, is_tool, ending):
         async def scenario(_cluster, client):
             async with client.worker(replayed):
                 run = await client.agent("ann").start(replayed)
                 await is_held(run)
                 assert "lack what the tool 'add'" in (await anext(client.questions(holds=True))).value
-                assert charged == []
+                assert not (charged or world.bank)
                 await (run.cancel() if ending == "cancel" else run.resolve("repeat"))
                 await has_status(run, "cancelled" if ending == "cancel" else "done")
 
         charged = []
-        PROGRAM["body"] = self._shopping(charged, second_context=lambda cart: cart)
+        PROGRAM["body"] = self._shopping(charged, second_context=is_tool and (lambda cart: cart))
         simulate(scenario)
-        assert charged == ([[]] if ending == "repeat" else [])
+        assert charged == ([[]] if ending == "repeat" and is_tool else [])
+        assert list(world.bank.values()) == ([0] if ending == "repeat" else [])
 
     def test_a_lost_change_does_not_hold_a_turn_with_another_context(self):
         execute(self._shopping(charged := [], second_context=lambda _cart: ["other"]))
@@ -67,7 +69,9 @@ class ToolWarnings:
 
             await self.call(add, cart)
             await agent.sleep(60)
-            await self.call(charge, second_context(cart))
+            if second_context:
+                await self.call(charge, second_context(cart))
+            await pay_in_step(sum(cart))
 
         return body
 

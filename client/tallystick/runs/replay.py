@@ -39,6 +39,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
 from tallystick.runs.changes.divergence import Divergence
 from tallystick.runs.changes.former_calls import find_former, find_respelled
+from tallystick.runs.changes.lost_changes import LostChanges
 from tallystick.runs.changes.lost_questions import call_with_answers
 from tallystick.runs.changes.newest_outcomes import NewestOutcomes
 from tallystick.runs.changes.outdated_decisions import OutdatedDecisions
@@ -173,6 +174,7 @@ class Replay:
         self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
         self.newest_outcomes: Final = NewestOutcomes()
         self.replaced_steps: Final = ReplacedSteps(self)
+        self.lost_changes: Final = LostChanges(self)
         self.outdated: Final = OutdatedDecisions(self)
         self.retries = 0
         self.is_replay = self.has_made_call = False
@@ -499,6 +501,8 @@ class Replay:
             if self.control:
                 await self.control.admit(call)
         await self.outdated.check_effect(call)
+        if not call.has_outcome:
+            await self.lost_changes.check_effect(call)
         for each in () if call.has_outcome else call.contestants:
             each.set_turn(call.key, math.inf)
 

@@ -25,12 +25,10 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
-from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.execution import execution_of
 
 _CHANGED_CONTEXT: Final = "tallystick_changed_context"
@@ -56,6 +54,8 @@ class Snapshot(NamedTuple):
 
 def snapshot(context: object) -> Snapshot:
     """Return the digests of a context as it is now."""
+    if context is None:
+        return Snapshot("", "")
     try:
         return Snapshot(_digest(context, is_whole=False), _digest(context, is_whole=True))
     except Exception:  # noqa: BLE001 - another thread is changing it, or a proxy in it refuses to be read
@@ -78,7 +78,7 @@ def check_skipped(context: object, stored: Mapping[str, Any]) -> None:
     if now != after:
         run.warn(_WARNING.format(change["during"]))
     if now.data == change["before"] != after.data and after.data:  # With other content, other code may share it.
-        run.replay.divergence.lost_changes[id(context)] = change["during"], context
+        run.replay.lost_changes.add(context, change["during"])
 
 
 @contextmanager
@@ -92,28 +92,16 @@ def checked_callback(name: str, place: JSON, context: object) -> Iterator[None]:
             run.replay.notes.add(BEGUN, key, {"before": before, "after": after})
     elif note.value["before"] == before and note.value["after"] != after:
         run.warn(f"in a replay, {name} has put other values into the agent's context. Compute them in a step")
-        run.replay.divergence.lost_changes[id(context)] = name, context
+        run.replay.lost_changes.add(context, name)
 
 
 async def check_context(scope: Scope, label: str, context: object) -> None:
     """Hold a strict run before a tool or a graph gets a context that lacks such a change."""
-    notes, divergence, execution = scope.run.replay.notes, scope.run.replay.divergence, execution_of(scope)
-    if not (execution and divergence.is_strict and divergence.decide):
-        return
-    skipped, _ = divergence.lost_changes[id(context)]
-    key = digest_of([_CHANGED_CONTEXT, skipped])  # One decision covers all changes of that tool.
-    ends_here = execution.cancellation.is_wanted or any(each.has_lost for each in contestants_in(scope))
-    if ends_here or notes.get(BEGUN, key):
-        return
-    problem = (
-        f"it calls {label} with a context or dependencies that lack what {skipped} had changed in them. For "
-        "later runs, return such data or write it to the state, and give a cache a name that begins with an underscore"
-    )
-    call = Call(scope.caller(), label, "", name=key, key=key, remedy="Cancel this run")
-    passed = StoredCall(call_name(scope.run.name, label, key, 1), key, can_be_kept=False)
-    with execution.suspension.calling(scope), outside_runs():
-        if decision := await divergence.decide(call, [passed], problem):
-            notes.replace(BEGUN, key, {}, [decision.hold])
+    execution = execution_of(scope)
+    if execution and not (execution.cancellation.is_wanted or any(each.has_lost for each in contestants_in(scope))):
+        call = Call(scope.caller(), label, "")
+        with execution.suspension.calling(scope), outside_runs():
+            await scope.run.replay.lost_changes.check(call, context)
 
 
 def outline(context: object) -> list[str]:

@@ -174,7 +174,7 @@ class Loop:
         if self.port_check and (is_tool or is_effect):
             await self.port_check.before_effect(label, is_stored=self.has_begun(label, place))
         self.check_not_ended(label, place)
-        if id(context) in outer.run.replay.divergence.lost_changes and not self._replays_outcome(label, place):
+        if context in outer.run.replay.lost_changes and not self._replays_outcome(label, place):
             await check_context(outer, label, context)
         self._labels.add(label)
         if self.options and self.options.price is None and (paying := execution_of(outer)):
@@ -234,7 +234,7 @@ class Loop:
             turn_input=given.to_store if given else "",
             may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
         )
-        async with end.calling(label, call_digest(label, outer.identity, {"loop": self.id, "place": place})) as name:
+        async with end.calling(label, self._digest(label, place)) as name:
             if label == f"model/{self.name}":
                 self._replies.append(name)
                 self._last_calls.clear()
@@ -351,6 +351,9 @@ class Loop:
     def _stored(self, label: str, place: JSON) -> StoredCall | None:
         return _scope().run.replay.stored.by_name.get(self._first_name(label, place))
 
+    def _digest(self, label: str, place: JSON) -> str:
+        return call_digest(label, _scope().identity, {"loop": self.id, "place": place})
+
     def _first_name(self, label: str, place: JSON) -> str:
         return first_call_name(label, place, _scope().identity, self.id)
 
@@ -400,14 +403,12 @@ class Loop:
 
     def replays_result(self, label: str, place: JSON) -> bool:
         """Return whether the next call at this place will get a stored result."""
-        scope = _scope()
-        digest = call_digest(label, scope.identity, {"loop": self.id, "place": place})
+        scope, digest = _scope(), self._digest(label, place)
         name = call_name(scope.run.name, label, digest, scope.counts.lowest_free(digest))
         return scope.run.replay.has_result(name) and not (self.end and self.end.is_made_again(name))
 
     def _replays_outcome(self, label: str, place: JSON) -> bool:
-        scope = _scope()
-        digest = call_digest(label, scope.identity, {"loop": self.id, "place": place})
+        scope, digest = _scope(), self._digest(label, place)
         failure = scope.run.replay.notes.get(FAILURE, call_key(digest, scope.counts.lowest_free(digest), 1))
         return failure is not None or self.replays_result(label, place)
 
@@ -586,6 +587,8 @@ def open_loop(
     port_check = PortCheck(scope, name, given.id, contestants)
     loop = Loop(name, given.id, scope, given.add, end, options, input_digest, is_subagent, port_check, given)
     note_durable_loop()
+    if not is_subagent:
+        scope.run.replay.lost_changes.turn_begins(context)
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))
     FRAMEWORK_LOOPS.set((*around, loop))

@@ -147,8 +147,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     subagent's messages yourself only inside its tool. A tool that reports its own usage gets no such warning.
 
     A replay doesn't repeat a finished tool's changes to `deps`. If they were to the public data of `deps` or of its
-    dataclasses and models, a strict run is held before its next tool, and `repeat` continues without them. A change to
-    a private attribute, or directly within another object, only gives a warning. Deeper changes aren't noticed.
+    dataclasses and models, a strict run is held before its next tool or effect, and `repeat` continues without them. A
+    change to a private attribute, or directly within another object, only gives a warning. Deeper ones aren't noticed.
 
     If a turn is cut off, a reply that hooks or validators have yet to pass is withdrawn from the output and isn't
     saved. Any `Hooks` object counts as such a check. An answer from an output tool isn't in the output, so `emit` it.

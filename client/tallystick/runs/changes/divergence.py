@@ -119,7 +119,6 @@ class Divergence:
         kept: by the name of a stored call, the note by which another call of this execution has kept it.
         mixed_up: the stored calls whose results may have gone to other calls.
         interrupted: for each turn of a graph, the scopes of the tasks that run again after their interrupts.
-        lost_changes: by the id of an agent's context, the skipped work that had changed it, and that context.
         lost_tasks: those that someone else has taken before this retry.
         is_strict: the run belongs to a strict workflow or worker.
         is_busy: returns whether other tasks are known to be on their way to further calls.
@@ -140,7 +139,6 @@ class Divergence:
         self.kept: Final[dict[str, Note]] = {}
         self.mixed_up: Final[list[StoredCall]] = []
         self.interrupted: Final[dict[str, list[str]]] = {}
-        self.lost_changes: Final[dict[int, tuple[str, object]]] = {}
         self._seen_seqs: WeakKeyDictionary[object, int] = WeakKeyDictionary()
 
     def take_kept_name(self, call: Call) -> None:
