@@ -319,8 +319,8 @@ class WorkflowTables(Protocol):
         """Create the tables unless they exist."""
         ...
 
-    def index_by_workflow(self) -> None:
-        """Add the index for listings and the tables of permits, which nodes before peer version 1.8 can't read."""
+    def upgrade_format(self) -> None:
+        """Add the indexes, tables and links that nodes before peer version 1.8 can't read."""
         ...
 
     @property

@@ -355,7 +355,7 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     check_payloads(tables, target, command.arguments)
     events = create_agent(tables, target, now, command.actor, command.id)
     if command.has_marks:
-        rows.index_by_workflow()
+        rows.upgrade_format()
     events += cancel_runs(tables, in_the_way, Cancel.REPLACED if replaces else Cancel.INTERRUPTED, now, is_forced=False)
     number = rows.next_number()
     parent = rows.run_numbered(command.parent) if command.has_marks else None
@@ -411,7 +411,7 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
     events: list[Event] = []
     until_unix_ms = command.until_unix_ms
     if command.begun_first and rows.exist:
-        rows.index_by_workflow()
+        rows.upgrade_format()
     ready = rows.ready(work, until_unix_ms, limit, now, begun_first=command.begun_first)
     if command.isolates:
         ready = suspects.admit(tables, work, command.holder, ready, now)
@@ -512,6 +512,8 @@ def end(tables: Tables, command: EndRun) -> Applied:
 def cancel(tables: Tables, command: CancelRun) -> Applied:
     run, now = find_run(tables, command.target, command.id), command.time_unix_ms
     why = Cancel.TIMEOUT if 0 < run.deadline_unix_ms <= now and not run.status.has_ended else Cancel.REQUESTED
+    if command.descendants:
+        tables.workflows.upgrade_format()
     reach = Reach.ALL if command.descendants else Reach.OWN_PLANNED
     return _result(tables, run, cancel_runs(tables, [run], why, now, is_forced=command.is_forced, reach=reach))
 

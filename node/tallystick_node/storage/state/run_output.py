@@ -37,7 +37,7 @@ class RunOutput(WorkflowRows):
         self._put("run_output", (number, seq, int(event.kind), *event[1:]))
 
     def add_usage(self, target: Target, workflow: str, time_unix_ms: int, figures: Mapping[str, float]) -> None:
-        self.index_by_workflow()
+        self.upgrade_format()
         key = (time_unix_ms - time_unix_ms % MINUTE_MS, target.namespace, target.agent, workflow)
         rows = self._select("usage", f"WHERE ({_USAGE_KEY}) = (?, ?, ?, ?)", *key)
         if not rows:  # Each new row removes a few expired ones, so no command removes many rows.

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from tallystick_node.core.types import Target
-from tallystick_node.core.workflows.records import Mark, RunRecord, Wait, WaitKind
+from tallystick_node.core.workflows.records import Mark, RunRecord, RunStatus, Wait, WaitKind
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.workflow_rows import AGENT, WorkflowRows
@@ -19,10 +19,22 @@ _IS_COLLECTED: Final = f"""EXISTS (SELECT 1 FROM runs CROSS JOIN logs USING (nam
 _WAITS: Final = f"run = ? AND kind < {min(Mark)}"
 _CONDITION: Final = f"run = ? AND kind IN ({WaitKind.VALUE}, {Mark.MET}) AND name > ? AND name < ?"
 LINKS: Final = f"kind = {Mark.DESCENDANT}"
+_ABOVE_OPEN_RUNS: Final = f"""WITH RECURSIVE ancestors (number) AS (
+        SELECT parent FROM runs WHERE status NOT IN ({RunStatus.DONE}, {RunStatus.CANCELLED})
+        UNION SELECT parent FROM ancestors CROSS JOIN runs USING (number))
+    SELECT runs.namespace, runs.parent, runs.number FROM ancestors CROSS JOIN runs USING (number)
+    CROSS JOIN runs AS above ON above.number = runs.parent AND above.namespace = runs.namespace ORDER BY runs.number"""
 
 
 class RunWaits(WorkflowRows):
     """The part of `SqlWorkflowTables` for waits, marks and links."""
+
+    def upgrade_format(self) -> None:
+        """Also link the runs that were started without links, so that cancels and budgets reach their descendants."""
+        if not self._is_indexed:
+            super().upgrade_format()
+            for namespace, above, number in self._sql.rows(_ABOVE_OPEN_RUNS):
+                self._link(namespace, above, number)
 
     def unended_children(self, parent: int, after: int, upto: int, limit: int) -> Sequence[int]:
         query = (

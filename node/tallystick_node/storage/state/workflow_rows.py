@@ -102,7 +102,7 @@ class WorkflowRows:
             self._sql.execute(f"PRAGMA user_version = {WORKFLOWS_FORMAT}")
             self.exist = True
 
-    def index_by_workflow(self) -> None:
+    def upgrade_format(self) -> None:
         if not self._is_indexed:
             for statement in INDEXED_TABLES:
                 self._sql.execute(statement)

@@ -253,7 +253,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
         return [row[0] for row in self._sql.rows(query, target[:2])] if self.may_have_budgets else ()
 
     def save_budget(self, budget: Budget) -> None:
-        self.index_by_workflow()
+        self.upgrade_format()
         self._put("budgets", [int(each) if isinstance(each, int) else each for each in budget])
         self.may_have_budgets = True
 

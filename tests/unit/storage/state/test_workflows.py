@@ -617,3 +617,16 @@ def test_a_budget_is_removed_with_its_run_schedule_or_agent(store):
     store.all([end(store.claim()), runs.RemoveEndedRuns(LATER, LATER, LATER, keeps_needed=True)])
     store.all([schedules.DeleteSchedule(NOW, target("a"), "s"), DeleteAgent(NOW, target("b"))])
     assert not any(map(store.rows.budget, numbers))
+
+
+@pytest.mark.parametrize("is_upgraded_first", [False, True])
+def test_a_cancel_reaches_the_end_of_a_chain_that_an_older_release_has_begun(store, is_upgraded_first):
+    last = store.start("0")
+    for name in "123":
+        parent = store.claim(last.agent)
+        last = store.start(name, parent=parent.number)
+        store.do(end(parent))
+    if is_upgraded_first:
+        store.start("other", has_marks=True)
+    store.do(runs.CancelRun(NOW, target("0"), "r", descendants=True))
+    assert store.now(last).status is RunStatus.CANCELLED
