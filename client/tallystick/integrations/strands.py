@@ -19,7 +19,7 @@ from tallystick._client import Client
 from tallystick._model.names import NAME_CHARS, quote, unquote
 from tallystick.errors import Invalid, NotFound, TallystickError
 from tallystick.integrations._connection import Connected, Connection, Store, Work
-from tallystick.integrations._values import pack, unpack
+from tallystick.integrations._values import pack, redacted_for_run, unpack
 from tallystick.integrations._versions import requires
 
 with requires("strands", {"strands-agents": ("1.60.0", "1.70.0")}):
@@ -125,7 +125,8 @@ class TallystickStorage(Connected):
 
     async def _write(self, key: str, data: bytes, client: Client) -> None:
         agent = client.agent(self._name(key))
-        state = {"key": await pack(client, key), "data": await pack(client, data, inline_bytes=INLINE_BYTES)}
+        packed = await pack(client, redacted_for_run(data), inline_bytes=INLINE_BYTES)
+        state = {"key": await pack(client, key), "data": packed}
         if (await agent.append(ops.replace(state))).seq % COMPACT_EVERY:
             return
         try:

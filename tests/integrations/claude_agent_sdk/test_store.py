@@ -16,6 +16,7 @@ from claude_agent_sdk.testing import run_session_store_conformance
 from tallystick import Compacted, Conflict, Invalid, Mutation, RetentionPolicy, StaleOwner, sync
 from tallystick.integrations.claude_agent_sdk import TallystickSessionStore, _store
 from tests.cluster.harness.folder import Store
+from tests.integrations.run_secrets import MARK, VALUE, run_with_secret
 
 KEY = {"project_key": "p", "session_id": "s"}
 SUB = {**KEY, "subpath": "subagents/agent-1"}
@@ -269,3 +270,10 @@ async def test_appends_continue_when_the_leader_is_killed(store, cluster):
         await killing
         await asyncio.to_thread(cluster.start, leader)
     assert await store.load(KEY) == entries
+
+
+async def test_the_secrets_of_the_calling_run_are_redacted(store, endpoints, namespace, monkeypatch):
+    entries = [entry(1, customTitle=VALUE)]
+    await run_with_secret(endpoints, namespace, monkeypatch, lambda _agent: store.append(KEY, entries))
+    assert await store.load(KEY) == [entry(1, customTitle=MARK)]
+    assert VALUE not in str(await summary_of(store))

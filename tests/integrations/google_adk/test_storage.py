@@ -14,6 +14,7 @@ import tallystick
 from tallystick import RetentionPolicy
 from tallystick.integrations.google_adk import TallystickSessionService, _sessions
 from tests.integrations.google_adk.harness import create, delete, event, get, listed, texts
+from tests.integrations.run_secrets import MARK, VALUE, run_with_secret
 
 
 @pytest.fixture
@@ -303,3 +304,10 @@ async def test_each_event_is_stored_once_when_the_leader_is_killed(service, clus
     finally:
         await asyncio.to_thread(cluster.start, leader)
     assert texts(await get(service)) == [str(n) for n in range(40)]
+
+
+async def test_the_secrets_of_the_calling_run_are_redacted(service, client, endpoints, namespace, monkeypatch):
+    session, said = await create(service), event(VALUE, {"key": VALUE})
+    await run_with_secret(endpoints, namespace, monkeypatch, lambda _agent: service.append_event(session, said))
+    written = await logs(client)
+    assert MARK.encode() in written and VALUE.encode() not in written

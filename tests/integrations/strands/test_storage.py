@@ -9,6 +9,7 @@ from strands.types.exceptions import StorageError
 
 from tallystick import Agent, Unavailable
 from tallystick.integrations.strands import COMPACT_EVERY, INLINE_BYTES, TallystickStorage
+from tests.integrations.run_secrets import MARK, VALUE, run_with_secret
 
 LONG = "long/" + "x" * 1000
 KEYS = [
@@ -148,3 +149,8 @@ async def test_failures_are_storage_errors_and_never_a_missing_key(storage):
         with pytest.raises(StorageError) as caught:
             await call
         assert isinstance(caught.value.__cause__, Unavailable)
+
+
+async def test_the_secrets_of_the_calling_run_are_redacted(storage, endpoints, namespace, monkeypatch):
+    await run_with_secret(endpoints, namespace, monkeypatch, lambda _agent: storage.write("a", VALUE.encode()))
+    assert await storage.read("a") == MARK.encode()

@@ -36,7 +36,7 @@ from tallystick._rpc.retry import wait_s
 from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick.integrations._connection import Connected, Connection, Store, Work
-from tallystick.integrations._values import pack, pack_all, unpack, unpack_all
+from tallystick.integrations._values import pack, pack_all, redacted_for_run, unpack, unpack_all
 
 T = TypeVar("T")
 
@@ -250,6 +250,7 @@ async def _append_part(client: Client, names: _Names, key: SessionKey, entries: 
 
 
 async def _write(client: Client, names: _Names, key: SessionKey, entries: list[SessionStoreEntry]) -> None:
+    entries = redacted_for_run(entries)
     packed = await pack_all(client, entries, inline_bytes=_INLINE_BYTES, total_bytes=_TOTAL_BYTES)
     changes = list(_marks(entries))
     async with client.transaction() as team:

@@ -34,7 +34,7 @@ from tallystick._model.log import Operation
 from tallystick._model.names import quote
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused
 from tallystick.history.diff_operations import cost_bytes, mutations
-from tallystick.integrations._values import pack, pack_all, unpack, unpack_all
+from tallystick.integrations._values import pack, pack_all, redacted_for_run, unpack, unpack_all
 
 PREFIX_CHARS: Final = 40
 PAGE_BYTES: Final = 2 * 1024 * 1024
@@ -331,7 +331,7 @@ async def append(client: Client, names: Names, key: SessionKey, version: Version
     delta = as_json({name: value for event in events for name, value in event.actions.state_delta.items()})
     if version.page_bytes >= PAGE_BYTES:
         version = Version(*version[:3], page_number=version.page_number + 1)
-    packed = await pack_all(client, map(_event_json, events), keep_order=True)
+    packed = await pack_all(client, redacted_for_run([*map(_event_json, events)]), keep_order=True)
     added = [ops.append("/events", each) for each in enumerate(packed, version.page_events)]
     new = _after(version, events, cost_bytes(added))
     changes = await _state_changes(client, names, key, delta)
@@ -384,7 +384,7 @@ def _event_json(event: Event) -> dict[str, Any]:
 async def _state_changes(client: Client, names: Names, key: SessionKey, delta: Mapping[str, Any]) -> _Changes:
     session = names.session(key)
     changes: _Changes = {session: []}
-    entries = await pack_all(client, delta.items(), total_bytes=_DELTA_BYTES, keep_order=True)
+    entries = await pack_all(client, redacted_for_run([*delta.items()]), total_bytes=_DELTA_BYTES, keep_order=True)
     for name, entry in zip(delta, entries, strict=True):
         agent = session
         if name.startswith(State.APP_PREFIX):
