@@ -16,6 +16,10 @@ from tests.simulated.workflows.test_turn_inputs import look_up
 HOLD_S = 20
 
 
+@tallystick.step(identified_by=())
+async def hand_in(text, *, effect_key): ...
+
+
 def paid():
     return "".join(chr(abs(each)) for each in world.bank.values())
 
@@ -80,6 +84,21 @@ class ShiftedTurns:
 
     async def prompts(self, client):
         return [each.text for each in await self.conversation(client, "ann") if each.role == "user"]
+
+    def test_a_run_warns_if_an_effect_has_only_got_the_result_of_a_turn_before_its_repeat(self):
+        async def body(agent):
+            await self.say(agent, text := worded("Hello"))
+            await hand_in(text)
+            await agent.receive()
+
+        async def scenario(_cluster, client):
+            run = await deploy_during(client, body)
+            await client.agent("ann").send("go on")
+            await decide(run, "repeat")
+            await run.result(timeout_s=60)
+            assert any("pass it on by hand" in each for each in (await run.info()).warnings)
+
+        with_worker(scenario)
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("way_out", ["decide", "roll back"])

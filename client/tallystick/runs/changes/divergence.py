@@ -70,6 +70,10 @@ _LATER_EDIT: Final = (
     "it hasn't made an edit of a context, because one with the same key and other values was made before its last "
     "wait. If a deploy has removed that earlier edit, make the later one by hand. Give each edit its own key"
 )
+_OF_REPLACED_TURN: Final = (
+    "`repeat` has replaced a turn, but the call of {} that had followed it hasn't been made again with its new values. "
+    "If the new turn's result should count, pass it on by hand"
+)
 _LATER_READ: Final = (
     "a call of {} has got what this run had read before one of its waits, so the content may be out of date. That "
     "happens if a deploy removes or moves a read, or adds a wait before it. Check what the run has done with it"
@@ -226,6 +230,8 @@ class Divergence:
             self._warn_of_mix_up(call, stored, _LATER_EDIT)
         elif stored and scope.run.replay.retries and call.given and not call.is_kept and call.caller.handling is None:
             await self._warn_if_of_handler(call, stored)
+        elif stored and call.given and not call.is_kept and scope.run.replay.is_effect(call):
+            await self._warn_if_of_replaced_turn(call, stored)
 
     async def check_read(self, call: Call) -> None:
         """Warn if a read has taken the place of an earlier one. `AfterError` checks those that followed an error."""
@@ -241,6 +247,11 @@ class Divergence:
         if stored.origin.in_handler or (call.effect and self.follows_failure(stored)):
             self._notes.warn(NOT_CALLED.format(step=call.label, option="identified_by"))
             await self._notes.write()
+
+    async def _warn_if_of_replaced_turn(self, call: Call, stored: StoredCall) -> None:
+        is_older = call.has_outcome and call.caller.scope.run.replay.replaced_steps.follows_replaced_turn(stored)
+        if is_older and await self.mix_ups.has_other_arguments(call, stored):
+            self._notes.warn(_OF_REPLACED_TURN.format(call.label))
 
     def _warn_of_mix_up(self, call: Call, stored: StoredCall, problem: str = "") -> None:
         problem = problem or f"it calls {call.label}{_MIXED_UP}"

@@ -111,6 +111,10 @@ class ReplacedSteps:
             new = self._stored.get(name)
             self._turns.append(Replacement(old, name, (new and new.seq) or math.inf, is_turn=True))
 
+    def follows_replaced_turn(self, stored: StoredCall) -> bool:
+        """Return whether a call was made after such a turn, and before its replacement."""
+        return any(each.surrounds(stored.seq) for each in self._turns)
+
     def count_results(self, scope: Scope) -> int:
         """Return how many results the code in a scope has got so far."""
         return len(self._results(scope).every)
