@@ -8,6 +8,7 @@ import pytest
 import tallystick
 from tests.integrations.durable_scenario import simulate
 from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.test_deploys import is_held
 
 ONE = tallystick.Limit("tools", concurrency=1)
 _PROGRAM = {}
@@ -21,6 +22,10 @@ async def delegating(agent):
 
 @tallystick.step(limit=ONE)
 async def needs_same_limit(): ...
+
+
+@tallystick.step
+async def send_note(text, *, effect_key): ...
 
 
 @tallystick.workflow
@@ -54,6 +59,27 @@ class SubagentLimits:
                     assert [each.partition(",")[0] for each in (await run.info()).warnings] == [*warnings]
 
         _PROGRAM["body"] = lambda: self.call_tool(texts[0], delegate(*texts), tool_calls={"limit": limit})
+        simulate(scenario)
+
+    @pytest.mark.parametrize("other_wait_s", [101, 1000], ids=["for its permit", "for a long time"])
+    def test_a_tool_is_held_at_once_while_another_waits(self, other_wait_s):
+        async def pay(amount: int) -> None:
+            """Pay an amount."""
+            if amount == 4:
+                await asyncio.sleep(3 * (texts[-1] == "new"))
+                await send_note(texts[-1])
+            await tallystick.current_run().agent.sleep(100 if amount == 4 else other_wait_s)
+
+        async def scenario(cluster, client):
+            async with client.worker(delegating):
+                await has_status(run := await client.agent("ann").start(delegating), "waiting")
+                await cluster.sleep(20)
+                texts.append("new")
+                await cluster.sleep(80)
+                await asyncio.wait_for(is_held(run), 30)
+
+        texts = ["old"]
+        _PROGRAM["body"] = lambda: self.call_tool("both", pay, tool_calls={"limit": ONE})
         simulate(scenario)
 
     @pytest.mark.long(keep=1)

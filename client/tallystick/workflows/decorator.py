@@ -264,7 +264,7 @@ def workflow(
         name: The name under which runs are stored and workers find the function. The default is the function's name.
         max_recoveries: A run fails with `WorkersLost` if it loses more workers than this without completing a step.
         strict: If true, a replay that would repeat an effect with other arguments is held until `RunHandle.resolve`,
-            and a run with an argument that doesn't fit its annotation fails before its code begins. By default, both
+            and a run with an argument that doesn't fit its annotation fails, even if it has begun. By default, both
             only get a warning. A changed call in the cleanup after a cancel, or after an error that is retried, may
             get only a warning even then, so give the steps of a cleanup `identified_by`. A strict run is also held if
             a changed step returns another result than the one that a person has approved, or that a child or a team

@@ -125,6 +125,8 @@ class Hold:
             return decision
         # A task of its own stores the hold, so that no timeout or `except` around the call can undo it.
         self.task = self.task or asyncio.create_task(self._hold(call, passed, problem))
+        if permits := self._run.replay.permits:  # The hold waits for parallel tools, which may need this one's permit.
+            permits.lend(call)
         raise await self._suspension.hold(call.caller.scope)
 
     async def end_earlier(self) -> None:

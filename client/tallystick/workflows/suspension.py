@@ -257,11 +257,16 @@ class Suspension:
             async with asyncio.timeout(_HOLD_STEPS_S):
                 while True:
                     self._steps_changed = changed = asyncio.Event()
-                    if not self._in_steps.keys() <= self._on_hold:
+                    if self._has_working_steps():
                         await changed.wait()
                     await asyncio.sleep(_PRESSED_S)  # The begin or the result of a step may be on its way.
-                    if not changed.is_set() and self._in_steps.keys() <= self._on_hold:
+                    if not changed.is_set() and not self._has_working_steps():
                         return
+
+    def _has_working_steps(self) -> bool:
+        """A tool that only waits doesn't count, since it can be suspended."""
+        waits = [each for each in self.waits if not each.is_inside]
+        return not all(only_waits(each, waits) for each in self._in_steps.keys() - self._on_hold)
 
     def suspend(self, **waits: Any) -> None:
         """Suspend the run with these fields of the request."""
@@ -349,6 +354,8 @@ class Suspension:
         self._behind_blocks += wait.is_behind_block
         if self._keeps_worker(wait):
             self._inner_waits.add(wait)
+        if self._steps_changed:
+            self._steps_changed.set()
         try:
             self._changed()
             yield self.waits[wait]
