@@ -18,6 +18,8 @@ class UnsavedTurn:
 
     def __init__(self, notes: Notes, identity: JSON) -> None:
         self._notes, self._id = notes, digest_of(["unsaved turn", identity])
+        self.will_be_saved = False
+        """The adapter saves the turn once its error has left the loop, so the log needs no early warning."""
 
     def add(self, who: str, label: str, call: str = "", subgraphs: Sequence[str] = ()) -> None:
         """Record that the turn is about to call a tool, in the step named `call`. The warning begins with `who`."""

@@ -97,6 +97,19 @@ class TestScenario(scenario.DurableScenario, SavedTurns):
     async def conversation(self, client, name):
         return [*map(message, await TallystickSessions(client).session(name).get_items())]
 
+    def test_a_retry_adds_the_whole_turn_if_its_first_part_was_cleared(self):
+        async def clearing(_cluster, client):
+            async with client.worker(self.turn):
+                with pytest.raises(ConnectionError):
+                    await (run := await client.agent("ann").start(self.turn, "fail")).result()
+                await TallystickSessions(client).session("ann").clear_session()
+                world.is_down = False
+                await run.retry()
+                await run.result()
+            return [each.text for each in await self.conversation(client, "ann") if each.text]
+
+        assert scenario.simulate(clearing) == ["fail", "booked 2", "done: fail"]
+
 
 class TestDefaults(ApprovedDefaults):
     async def buy_with(self, refund):

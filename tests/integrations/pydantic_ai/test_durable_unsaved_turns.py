@@ -1,15 +1,18 @@
-"""Turns whose block ends early although their agent has finished. Each run ends with a replay."""
+"""Turns whose block or whose model ends early. Each run ends with a replay."""
 
 import asyncio
 from contextlib import suppress
 
 import pytest
+from pydantic_ai import Agent, ModelHTTPError
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.function import FunctionModel
 
 import tallystick
-from tallystick.integrations.pydantic_ai import TallystickConversationStore
-from tests.integrations.durable_scenario import world
+from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
+from tests.integrations.durable_scenario import pay, world
 from tests.integrations.loop_checks import PROGRAM, execute
-from tests.integrations.pydantic_ai.test_durable import bot
+from tests.integrations.pydantic_ai.test_durable import bot, plain, respond, stream
 
 pytestmark = pytest.mark.slow
 
@@ -45,3 +48,48 @@ def test_an_error_after_the_agent_leaves_a_warning_unless_the_turn_is_saved(save
 
     execute(body, retries=len(failures))
     assert ["asked for pay. Later turns" in each for each in PROGRAM["warnings"]] == [True] * (saved == "never")
+
+
+def paying_bot(model):
+    return Agent(model, name="bot", tools=[pay], capabilities=[TallystickDurability(model_calls={"attempts": 1})])
+
+
+async def saved_texts(store):
+    return [each.text for each in plain((await store.load("ann")).messages) if each.text]
+
+
+@pytest.mark.parametrize("ending", ["breaks", "times out"])
+def test_a_retry_saves_the_whole_reply_after_a_stream_that(ending):
+    async def broken(messages, info):
+        if len(messages) > 1 and world.is_down:
+            world.is_down = False
+            yield "half"
+            await asyncio.sleep(100 * (ending == "times out"))
+            raise ConnectionError
+        async for each in stream(messages, info):
+            yield each
+
+    async def body(agent):
+        store, agent = TallystickConversationStore(agent.client), paying_bot(FunctionModel(stream_function=broken))
+        async with asyncio.timeout(20 if world.is_down else None), store.turn("ann") as conversation:
+            await store.save(await agent.run("fail", conversation=conversation))
+        return await saved_texts(store)
+
+    assert execute(body, retries=1) == ["fail", "booked 2", "done: fail"]
+
+
+def test_a_turn_is_saved_if_its_own_block_catches_the_outage_of_all_its_models(caplog):
+    async def overloaded(messages, info):
+        if len(messages) > 1:
+            raise ModelHTTPError(503, "model")
+        return await respond(messages, info)
+
+    async def body(agent):
+        store, model = TallystickConversationStore(agent.client), FunctionModel(overloaded)
+        async with store.turn("ann") as conversation:
+            with suppress(Exception):
+                await paying_bot(FallbackModel(model, model)).run("fail", conversation=conversation)
+        return await saved_texts(store)
+
+    assert (execute(body), PROGRAM["warnings"]) == (["fail", "booked 2"], ())
+    assert "Later turns won't know" not in caplog.text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, Refused
+from tallystick.runs.http_errors import is_transient
 from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import execution_of
 
@@ -11,6 +12,11 @@ def is_cancelled(scope: Scope | None) -> bool:
     """Return whether a `CancelledError` stands for the run's cancel, and not for a suspension or a worker's end."""
     execution = execution_of(scope) if scope else None
     return execution is not None and execution.cancellation.is_delivered and not execution.suspension.over.done()
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether a model, or one of several that were tried, may accept the same request later."""
+    return any(map(is_outage, error.exceptions)) if isinstance(error, BaseExceptionGroup) else is_transient(error)
 
 
 def refusal_in(error: BaseException | None) -> Refused | None:

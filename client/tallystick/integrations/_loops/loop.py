@@ -35,6 +35,7 @@ from tallystick.integrations._loops.ends import (
     forget_ends_before_retry,
     is_cut_for_good,
 )
+from tallystick.integrations._loops.errors import is_outage
 from tallystick.integrations._loops.inputs import LoopInput
 from tallystick.integrations._loops.late_results import OpenCall, call_blocking, collect_outcomes
 from tallystick.integrations._loops.moved_keys import has_taken_key
@@ -51,7 +52,6 @@ from tallystick.runs.changes.candidates import APPROVAL, is_of_program
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_questions import call_key
-from tallystick.runs.http_errors import is_transient
 from tallystick.runs.identity import call_digest, call_name, call_parts
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT
 from tallystick.runs.pitfalls import warn_once
@@ -247,7 +247,7 @@ class Loop:
                 cut.set()
                 raise
             except Exception as error:
-                if label == f"model/{self.name}" and is_transient(error) and not self.has_outage:
+                if label == f"model/{self.name}" and is_outage(error) and not self.has_outage:
                     outer.run.replay.notes.add(BEGUN, _outage_key(name), {})  # A replayed error lacks its causes.
                 raise
             self._last_calls[name] = label, result
@@ -605,8 +605,8 @@ def open_loop(
         if isinstance(error, Exception):
             given.note_failure()
             loop.note_error(scope, error)
-        for warning in loop.unsaved.warnings() if isinstance(error, Exception) and not is_dry_run() else ():
-            warn_once(warning)  # The run may go on for a long time, or be a plain one.
+            for warning in () if loop.unsaved.will_be_saved or is_dry_run() else loop.unsaved.warnings():
+                warn_once(warning)  # The run may go on for a long time, or be a plain one.
         raise
     else:
         own_end.close(None)

@@ -94,6 +94,7 @@ class TurnSession:
             if not has_acted and await self._saved.stand_in(items, self.store if self._has_ended else None):
                 return
             await self._saved.note_passed()
+        whole = items
         for number in itertools.count(1):
             part = f"part {number}"
             if part not in self._writes:  # Otherwise a cancel has interrupted this method.
@@ -102,6 +103,8 @@ class TurnSession:
                 await self._add(part, await self._first(part, items))
             items = _without(items, self._writes[part][0])
         if self._has_ended:
+            if self._writes and None not in self._writes and await self._first("cleared", not await self._read(1)):
+                items = whole  # The rest would make no sense without the parts that have been removed.
             await self._add(None, items)
             await self._saved.store_stand_in()
 

@@ -120,10 +120,12 @@ class _AgentRun:
         if self.text and self.is_unchecked:
             self.text.withdraw()
 
-    def leave_to(self, turn: OpenTurn | None) -> None:
+    def leave_to(self, turn: OpenTurn | None, error: BaseException) -> None:
         """Let the block of `store.turn` save this unfinished run, unless it belongs to another conversation."""
         if turn and any(each.run_id == self.id for each in turn.new_messages()):
             turn.loop, turn.complete = self.loop, partial(_complete, turn, self)
+            turn.failure = error if isinstance(error, Exception) else None
+            self.loop.unsaved.will_be_saved = saves_cut_turn(self.loop.scope)
 
 
 _RUNNING: Final[ContextVar[_AgentRun | None]] = ContextVar("tallystick_pydantic_ai_loop", default=None)
@@ -278,9 +280,9 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             try:
                 with tallying(ctx.usage, counted.incr):
                     result = await super().wrap_run(ctx, handler=handler)
-            except (asyncio.CancelledError, UsageLimitExceeded):
+            except (asyncio.CancelledError, UsageLimitExceeded) as error:
                 running.withdraw_unchecked()
-                running.leave_to(turn)
+                running.leave_to(turn, error)
                 raise
             except UnexpectedModelBehavior as error:
                 await loop.withdraw_text(only_last=True)
@@ -294,7 +296,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                 else:
                     running.withdraw_unchecked()
                 if loop.has_outage:
-                    running.leave_to(turn)
+                    running.leave_to(turn, error)
                 raise
             finally:
                 _RUNNING.set(around)

@@ -149,8 +149,8 @@ class TallystickConversationStore(Connected, ConversationStore):
         """Load or begin a conversation for one run of an agent. This needs Pydantic AI 2.82.
 
         If a workflow's turn is cancelled, times out or exceeds its usage limits after a tool call, it is saved as far
-        as it got, in `scope`. So is a complete answer that has used up a budget, unless a hook or validator could
-        change it.
+        as it got, in `scope`. The same holds if its model fails with an error that `tallystick.is_transient` accepts.
+        A complete answer that has used up a budget is saved too, unless a hook or validator could change it.
 
         If another turn was saved meanwhile, a workflow's `save(result)` appends this one. It still conflicts after a
         deletion, if deferred tool calls lie between the turns, or if this one has rewritten the history.

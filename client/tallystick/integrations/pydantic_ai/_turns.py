@@ -36,6 +36,7 @@ class OpenTurn:
         place: None outside a workflow and its tools.
         complete: sets the attributes below once the agent has stopped.
         loop: that of the agent, if it has stopped early.
+        failure: the exceeded limit or the outage that has stopped it.
         reply: the model's complete answer, which the agent may not have got before that cancel.
         is_unchecked: a hook or validator has yet to pass the last reply.
         outcomes: by the ids of tool calls, what the model gets if the agent has no result for them.
@@ -45,23 +46,22 @@ class OpenTurn:
     place: TurnPlace | None
     complete: Callable[[], Awaitable[None]] | None = None
     loop: Loop | None = None
+    failure: Exception | None = None
     reply: ModelResponse | None = None
     is_unchecked: bool = False
     outcomes: dict[str, Outcome] = field(default_factory=dict)
 
-    async def to_save(self, caller: Scope, error: BaseException) -> list[ModelMessage]:
-        """Return the messages that the conversation needs although this error has ended the block, if any."""
-        has_failed = isinstance(error, Exception)
-        if has_failed and not (self.loop and (isinstance(error, UsageLimitExceeded) or self.loop.has_outage)):
-            return []
+    async def to_save(self, caller: Scope) -> list[ModelMessage]:
+        """Return the messages that the conversation needs although the turn has ended early, if any."""
         if self.complete:
             await self.complete()
         messages = self._with_reply()
-        if has_failed:
+        if self.failure:
             if self.loop and self.loop.unreached_reply():
                 return []  # The conversation may have the whole turn already.
             messages = [each for each in messages if each.parts]
-            if messages and messages[-1].kind == "response" and not self.outcomes:
+            is_fragment = bool(self.loop and self.loop.has_outage)
+            if messages and messages[-1].kind == "response" and (is_fragment or not self.outcomes):
                 messages.pop()  # None of its calls has begun, and a retry may make them.
         has_calls = any(each.kind == "response" and each.tool_calls for each in messages)
         has_answer = any(each.kind == "response" and each.state == "complete" for each in messages[-1:])
@@ -93,6 +93,16 @@ async def open_turn(
         made = captured.conversation
         return made.messages[made.new_message_index :] if made and made.conversation_id == conversation_id else []
 
+    async def save_so_far() -> None:
+        if caller and (messages := await opened.to_save(caller)) and captured.conversation:
+            turn = replace(captured.conversation, deferred_tool_requests=None)
+            if isinstance(opened.failure, UsageLimitExceeded):
+                turn = replace(turn, usage=RunUsage())  # Limits count all of it, so no later turn could begin.
+            await save_rest(caller, store, turn, messages, scope)
+            withdraw_finished(conversation_id, messages)
+            if opened.loop:
+                opened.loop.note_saved_cut(getattr(part, "content", "") for each in messages for part in each.parts)
+
     caller, place = CURRENT.get(), None
     if caller and caller.may_suspend and (execution := execution_of(caller)):
         place = TurnPlace(caller, execution, conversation_id)
@@ -108,15 +118,12 @@ async def open_turn(
         try:
             yield await store.load(conversation_id, scope=scope) or Conversation(conversation_id=conversation_id)
         except (asyncio.CancelledError, Exception) as error:
-            if caller and (messages := await opened.to_save(caller, error)) and captured.conversation:
-                turn = replace(captured.conversation, deferred_tool_requests=None)
-                if isinstance(error, UsageLimitExceeded):
-                    turn = replace(turn, usage=RunUsage())  # Limits count all of it, so no later turn could begin.
-                await save_rest(caller, store, turn, messages, scope)
-                withdraw_finished(conversation_id, messages)
-                if opened.loop:
-                    opened.loop.note_saved_cut(getattr(part, "content", "") for each in messages for part in each.parts)
+            if opened.failure or isinstance(error, asyncio.CancelledError):
+                await save_so_far()
             raise
+        else:
+            if opened.failure:  # The block has caught it.
+                await save_so_far()
         finally:
             OPEN_TURN.set(around)
 
