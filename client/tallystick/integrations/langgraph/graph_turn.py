@@ -16,16 +16,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeAlias, TypedDict, cast
 
-from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import Checkpoint
-from langgraph.checkpoint.serde.types import INTERRUPT
 from langgraph.errors import GraphRecursionError
 from langgraph.pregel import Pregel
 from langgraph.types import CachePolicy, Command, Interrupt, StateSnapshot
-from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -39,9 +36,6 @@ from tallystick.integrations._loops.agent_context import check_skipped, find_cha
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.inputs import NEW_TURN, LoopInput
 from tallystick.integrations._loops.loop import (
-    NO_RESULT,
-    NOT_MADE,
-    UNRELEASED,
     Loop,
     first_call_name,
     open_loop,
@@ -54,12 +48,8 @@ from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest, prompt_digest
 from tallystick.integrations.langgraph.graph_approvals import SkippedGuards, check_approvals
 from tallystick.integrations.langgraph.graph_checks import (
-    AFTER_MODEL,
     checks_text,
-    edits,
     is_in_guardrail,
-    unchecked_reply,
-    without_reply,
 )
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
@@ -84,6 +74,7 @@ from tallystick.integrations.langgraph.graph_tasks import (
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
+from tallystick.integrations.langgraph.unfinished_turns import FINISHED, with_tool_results
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import once_name
@@ -98,7 +89,6 @@ from tallystick.workflows.execution import Execution, execution_of
 
 _TURN: Final = "tallystick_turn"
 _OWNER: Final = "tallystick_owner"
-_FINISHED: Final = "tallystick_finished"
 _ENDS_STORED_TURN: Final = (
     ". If the stored turn is unfinished and has the same thread, it can't continue after that, so give an inserted "
     "graph a key instead"
@@ -491,8 +481,9 @@ class _Turn:
                 self._checked_answers.update(self._origins.values())
             else:
                 unused = {each[0]["key"]: each for of_task in answers.values() for each in of_task}
-            resume: Any = Command(resume=dict(self._resume(*unused.pop(key)) for key in due)) if due else None
-            value = resume if await self._has_begun() else await self._with_tool_results(given)
+            value: Any = Command(resume=dict(self._resume(*unused.pop(key)) for key in due)) if due else None
+            if not await self._has_begun():
+                value = await with_tool_results(self._graph, self._saver, self._state, self._start, given)
             tasks = GraphTasks(
                 scope,
                 self._name,
@@ -806,45 +797,7 @@ class _Turn:
         with outside_runs():
             newest = await self._state()
             if any(each.id == task for each in newest.tasks):  # Under that id, the whole task would count as finished.
-                await self._saver.aput_writes(newest.config, [(_FINISHED, call_id)], digest_of([task, call_id]))
-
-    async def _with_tool_results(self, given: Any) -> Any:
-        """Add results for the tool calls that an unfinished turn has left open, since models refuse such calls.
-
-        Also add an answer that lacks only its checkpoint, since new input would discard it. The same goes for
-        the changes of a guardrail, and a reply that the guardrails haven't passed is removed.
-        """
-        try:
-            newest = await self._state()
-        except TallystickError:
-            raise
-        except Exception:  # noqa: BLE001 - a reducer refuses the last turn's writes, which new input discards
-            newest = await self._state(self._start)
-        if not (self._start and isinstance(newest.values, dict) and isinstance(given, Mapping | BaseModel)):
-            return given
-        found = await self._saver.aget_tuple(newest.config)
-        # A snapshot has no task for a node that a deploy has removed.
-        if not (due := {each.name for each in newest.tasks} | (due_nodes(found) - self._graph.nodes.keys())):
-            return given
-        writes = (found and found.pending_writes) or ()
-        ended = [id_ for _, channel, id_ in writes if channel == _FINISHED]
-        # LangChain's middleware asks before any tool starts. Other nodes may interrupt after an effect.
-        is_unapproved = any(each[1] == INTERRUPT for each in writes) and all(name.endswith(AFTER_MODEL) for name in due)
-        missing = partial(_missing_results, ended=ended, text=NOT_MADE if is_unapproved else NO_RESULT)
-        unchecked = unchecked_reply(self._graph.nodes, newest)
-        is_at_check = any(checks_text(each.name) for each in newest.tasks)
-        for name, messages in (await self._state(self._start)).values.items():  # This lacks the results of its tasks.
-            is_added_to = isinstance(messages, list) and not isinstance(self._graph.channels[name], LastValue)
-            pending = newest.values[name][len(messages) :] if is_added_to else []
-            is_answer = not newest.next and all(isinstance(each, AIMessage) and not each.tool_calls for each in pending)
-            results: list[Any] = missing(messages, pending) + (pending if is_answer else []) if is_added_to else []
-            if is_added_to and name == "messages" and (unchecked or is_at_check):
-                checked = without_reply(newest.values[name], unchecked)
-                results = [*edits(messages, checked), *missing(checked, [])]
-            if results:
-                own = dict(given).get(name, [])
-                given = {**dict(given), name: results + (own if isinstance(own, list) else [own])}
-        return given
+                await self._saver.aput_writes(newest.config, [(FINISHED, call_id)], digest_of([task, call_id]))
 
     async def _output(self, checkpoint_id: str) -> Any:
         """The run stores only the id, since the state has the whole conversation."""
@@ -878,18 +831,6 @@ def _value_of_turn(turn: Callable[[], str]) -> LastValue[Any]:
             return super().from_checkpoint(checkpoint[turn()]) if is_own else OfTurn(self.typ, self.key)
 
     return OfTurn(object)
-
-
-def _missing_results(messages: list[Any], pending: list[Any], ended: list[str], text: str) -> list[ToolMessage]:
-    """Return a result for each open call of the last reply: the one that its tool has stored, or else what is known."""
-    answered = [*itertools.takewhile(lambda each: isinstance(each, ToolMessage), reversed(messages))]
-    reply = messages[-len(answered) - 1] if len(answered) < len(messages) else None
-    calls = Counter(call["id"] for call in reply.tool_calls) if isinstance(reply, AIMessage) else Counter()
-    results = [each for each in pending if isinstance(each, ToolMessage) and each.tool_call_id in calls]
-    calls.subtract(each.tool_call_id for each in answered + results)
-    finished = calls & Counter(ended)
-    results += [ToolMessage(UNRELEASED, tool_call_id=id_) for id_ in finished.elements()]
-    return results + [ToolMessage(text, tool_call_id=id_, status="error") for id_ in (calls - finished).elements()]
 
 
 def _breakpoint_error() -> Invalid:
