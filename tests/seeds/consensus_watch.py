@@ -13,6 +13,7 @@ import asyncio
 import hashlib
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 from tallystick_node.consensus.entries import decode_entry, is_members_entry
@@ -37,7 +38,7 @@ class _Established(NamedTuple):
 
 
 class ConsensusWatch:
-    """Looks at all nodes every `LOOK_EVERY_S`.
+    """Looks at all nodes every `LOOK_EVERY_S`, and at a journal before it drops entries.
 
     Attributes:
         wrong: kind and description of the first broken promise, or None.
@@ -81,6 +82,8 @@ class ConsensusWatch:
         if replica is None or replica.raft.lost_index:
             return
         journal, applied_index = replica._journal, replica._machine.applied_index
+        if "compact_to" not in vars(journal):
+            journal.compact_to = partial(self._look_and_compact, name, node, journal.compact_to)
         if applied_index < self._seen[name]:
             self._seen[name] = 0  # it began anew
         first = max(self._seen[name] + 1, journal.first_index)
@@ -88,6 +91,11 @@ class ConsensusWatch:
             entry = journal.entry(index)
             self._compare(name, index, (entry.term, hashlib.sha256(entry.data).digest()), entry.data)
         self._seen[name] = applied_index
+
+    def _look_and_compact(self, name: str, node: SimNode, compact_to: Callable[[int], None], index: int) -> None:
+        """A node can apply an entry and drop it between two regular looks."""
+        self._look_at_log(name, node)
+        compact_to(index)
 
     def _compare(self, name: str, index: int, found: tuple[int, bytes], data: bytes) -> None:
         known = self._entries.setdefault(index, found)
