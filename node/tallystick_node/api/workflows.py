@@ -190,10 +190,10 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     @calls.unary
     async def CancelRun(self, request: pb.CancelRunRequest, context: Context) -> pb.RunResponse:
         target, actor = _target(request.agent), calls.actor(context, request.actor)
-        return await self._submit(
-            runs.CancelRun(self._log.unix_ms(), target, request.id, request.is_forced, actor, request.descendants),
-            context,
+        command = runs.CancelRun(
+            self._log.unix_ms(), target, request.id, request.is_forced, actor, request.descendants, self._is_upgraded
         )
+        return await self._submit(command, context)
 
     @calls.unary
     async def RetryRun(self, request: pb.RetryRunRequest, context: Context) -> pb.RunResponse:

@@ -198,7 +198,9 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
             wakes_on_failure=Since.RUN_LIFECYCLE,
         ),
         _command(runs.EndRun, runs.end, Since.WORKFLOWS, has_given_up=Since.RUN_LIFECYCLE),
-        _command(runs.CancelRun, runs.cancel, Since.WORKFLOWS, descendants=Since.RUN_LIFECYCLE),
+        _command(
+            runs.CancelRun, runs.cancel, Since.WORKFLOWS, descendants=Since.RUN_LIFECYCLE, has_marks=Since.RUN_LIFECYCLE
+        ),
         _command(runs.PassOnChanges, runs.pass_on_changes, Since.WORKFLOWS),
         _command(conditions.WakeRuns, conditions.wake_runs, Since.VALUE_WAITS),
         _command(runs.RetryRun, runs.retry, Since.WORKFLOWS),

@@ -174,7 +174,7 @@ SAMPLES = [
     ),
     runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me", 2, True, ("c2", "c1"), True),
     runs.EndRun(7, AGENT, 2, 3, RunStatus.FAILED, b"[1]", 4, ("s2", "s1"), "me", True),
-    runs.CancelRun(7, AGENT, "r", True, "me", True),
+    runs.CancelRun(7, AGENT, "r", True, "me", True, True),
     runs.PassOnChanges(7),
     conditions.WakeRuns(7, "demo", "c1", is_unmet=True),
     runs.RetryRun(7, AGENT, "r", 2),

@@ -2327,10 +2327,12 @@ class CancelRun(_message.Message):
     IS_FORCED_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     DESCENDANTS_FIELD_NUMBER: _builtins.int
+    HAS_MARKS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     is_forced: _builtins.bool
     actor: _builtins.str
     descendants: _builtins.bool
+    has_marks: _builtins.bool
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2341,10 +2343,11 @@ class CancelRun(_message.Message):
         is_forced: _builtins.bool = ...,
         actor: _builtins.str = ...,
         descendants: _builtins.bool = ...,
+        has_marks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "descendants", b"descendants", "id", b"id", "is_forced", b"is_forced", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "descendants", b"descendants", "has_marks", b"has_marks", "id", b"id", "is_forced", b"is_forced", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

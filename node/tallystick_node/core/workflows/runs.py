@@ -248,6 +248,7 @@ class CancelRun:
     """Cancel a run and its children. With `is_forced` they end at once, and their code gets no chance to clean up.
 
     `descendants`: it reaches all open descendants, also planned ones and those of a run that has ended.
+    `has_marks`: all members know the links to descendants, so it adds those that an older release has left out.
     """
 
     time_unix_ms: int
@@ -256,6 +257,7 @@ class CancelRun:
     is_forced: bool = False
     actor: str = ""
     descendants: bool = False
+    has_marks: bool = False
 
     def check(self) -> None:
         check_agent(self.target)
@@ -512,7 +514,7 @@ def end(tables: Tables, command: EndRun) -> Applied:
 def cancel(tables: Tables, command: CancelRun) -> Applied:
     run, now = find_run(tables, command.target, command.id), command.time_unix_ms
     why = Cancel.TIMEOUT if 0 < run.deadline_unix_ms <= now and not run.status.has_ended else Cancel.REQUESTED
-    if command.descendants:
+    if command.has_marks or command.descendants:
         tables.workflows.upgrade_format()
     reach = Reach.ALL if command.descendants else Reach.OWN_PLANNED
     return _result(tables, run, cancel_runs(tables, [run], why, now, is_forced=command.is_forced, reach=reach))

@@ -619,14 +619,15 @@ def test_a_budget_is_removed_with_its_run_schedule_or_agent(store):
     assert not any(map(store.rows.budget, numbers))
 
 
-@pytest.mark.parametrize("is_upgraded_first", [False, True])
-def test_a_cancel_reaches_the_end_of_a_chain_that_an_older_release_has_begun(store, is_upgraded_first):
+@pytest.mark.parametrize("options", [{}, {"has_marks": True}, {"descendants": True}])
+def test_a_cancel_passes_through_the_ended_children_of_an_older_release(store, options):
     last = store.start("0")
     for name in "123":
         parent = store.claim(last.agent)
         last = store.start(name, parent=parent.number)
-        store.do(end(parent))
-    if is_upgraded_first:
+        if parent.parent:
+            store.do(end(parent))
+    if not options:
         store.start("other", has_marks=True)
-    store.do(runs.CancelRun(NOW, target("0"), "r", descendants=True))
+    store.do(runs.CancelRun(NOW, target("0"), "r", **options))
     assert store.now(last).status is RunStatus.CANCELLED
