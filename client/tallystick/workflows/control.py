@@ -70,7 +70,7 @@ class WorkflowControl:
         self._call_count = 0
         self._entering: list[str] = []
         self.late_spending: Final = LateSpending(stored, output, delays)
-        self.direct_model_calls: Final = DirectModelCalls()
+        self.direct_model_calls: Final = DirectModelCalls(suspension)
         self._late_cancels: dict[Call, asyncio.CancelledError] = {}
         """Under a budget, a step that has returned stores its result before its caller gets the run's cancel."""
         self.ending: Final = Ending(suspension, cancellation, has_budget=bool(stored.budgeted))
@@ -208,7 +208,7 @@ class WorkflowControl:
             self._count_call(call, -1)
 
     def _count_call(self, call: Call, change: int) -> None:
-        self.direct_model_calls.check_captured(call.caller.scope, was_in_call=self._suspension.calls > 0)
+        self.direct_model_calls.check_captured(call.caller.scope)
         self._suspension.count_call(call.caller.scope, change)
 
     @asynccontextmanager

@@ -17,6 +17,7 @@ from typing import Any, Final
 from tallystick._util.context_variables import setting
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.scope import Scope
+from tallystick.workflows.suspension import Suspension
 
 LANGCHAIN: Final = "LangChain"
 OPENAI_AGENTS: Final = "the OpenAI Agents SDK"
@@ -38,7 +39,8 @@ class DirectModelCalls:
         captured: what Pydantic AI's `capture_run_conversation` has yielded, until an agent has started in it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, suspension: Suspension) -> None:
+        self._suspension = suspension
         self.captured: Any = None
 
     @contextmanager
@@ -48,11 +50,11 @@ class DirectModelCalls:
         with capture() as self.captured, reporting_models(warn_if_direct):
             yield
 
-    def check_captured(self, scope: Scope, *, was_in_call: bool) -> None:
-        """Call this whenever one of the run's calls begins or ends. A reply that came between calls isn't stored."""
+    def check_captured(self, scope: Scope) -> None:
+        """Call this before one of the run's calls begins or ends. A reply that came between calls isn't stored."""
         if self.captured and (conversation := self.captured.conversation) is not None:
             self.captured, new = None, conversation.messages[conversation.new_message_index :]
-            if not was_in_call and any(each.kind == "response" for each in new):
+            if not self._suspension.calls and any(each.kind == "response" for each in new):
                 scope.run.replay.notes.warn(_warning(scope, PYDANTIC_AI))
 
 

@@ -432,7 +432,7 @@ class Execution:
         ends: list[asyncio.Future[Any]] = [code, self.suspension.over]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         self._ended_s = self.run.loop.time()
-        self.control.direct_model_calls.check_captured(scope, was_in_call=self.suspension.calls > 0)
+        self.control.direct_model_calls.check_captured(scope)
         await self.cancellation.wait_for_tasks()
         if self.suspension.over.done():
             # Nothing can interrupt a thread that is in a step.

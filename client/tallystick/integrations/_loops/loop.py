@@ -587,6 +587,8 @@ def open_loop(
     port_check = PortCheck(scope, name, given.id, contestants)
     loop = Loop(name, given.id, scope, given.add, end, options, input_digest, is_subagent, port_check, given)
     note_durable_loop()
+    if execution := execution_of(scope):  # A hook may give this agent a reply before it has made any call.
+        execution.control.direct_model_calls.check_captured(scope)
     if not is_subagent:
         scope.run.replay.lost_changes.turn_begins(context)
     SCOPES_WITH_LOOPS.add(scope)
@@ -594,7 +596,7 @@ def open_loop(
     FRAMEWORK_LOOPS.set((*around, loop))
     try:
         with (
-            execution.suspension.in_loop(loop) if (execution := execution_of(scope)) else nullcontext(),
+            execution.suspension.in_loop(loop) if execution else nullcontext(),
             nullcontext() if is_in_hook or contestants else ending_in_order(scope, given.id),
         ):
             yield loop
