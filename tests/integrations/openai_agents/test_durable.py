@@ -103,12 +103,13 @@ class TestScenario(scenario.DurableScenario, SavedTurns):
                 with pytest.raises(ConnectionError):
                     await (run := await client.agent("ann").start(self.turn, "fail")).result()
                 await TallystickSessions(client).session("ann").clear_session()
+                await self._say(client, "hi")
                 world.is_down = False
                 await run.retry()
                 await run.result()
             return [each.text for each in await self.conversation(client, "ann") if each.text]
 
-        assert scenario.simulate(clearing) == ["fail", "booked 2", "done: fail"]
+        assert scenario.simulate(clearing) == ["hi", "done: hi", "fail", "booked 2", "done: fail"]
 
 
 class TestDefaults(ApprovedDefaults):

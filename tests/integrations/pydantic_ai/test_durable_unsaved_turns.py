@@ -93,3 +93,20 @@ def test_a_turn_is_saved_if_its_own_block_catches_the_outage_of_all_its_models(c
 
     assert (execute(body), PROGRAM["warnings"]) == (["fail", "booked 2"], ())
     assert "Later turns won't know" not in caplog.text
+
+
+@pytest.mark.parametrize("starts_over", [True, False])
+def test_a_fallback_in_the_same_block_gets_a_warning_if_it_lacks_the_earlier_tool_calls(starts_over):
+    async def body(agent):
+        store, world.error = TallystickConversationStore(agent.client), ModelHTTPError(503, "model")
+        async with store.turn("ann") as conversation:
+            try:
+                await bot().run("fail", conversation=conversation)
+            except ModelHTTPError as error:
+                await store.save(
+                    await bot().run("hi", conversation=conversation if starts_over else error.conversation)
+                )
+        return await saved_texts(store)
+
+    assert execute(body) == [*["fail", "booked 2"] * (not starts_over), "hi", "done: hi"]
+    assert any("outside the block" in each for each in PROGRAM["warnings"]) if starts_over else not PROGRAM["warnings"]

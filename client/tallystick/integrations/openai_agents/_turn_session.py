@@ -103,10 +103,15 @@ class TurnSession:
                 await self._add(part, await self._first(part, items))
             items = _without(items, self._writes[part][0])
         if self._has_ended:
-            if self._writes and None not in self._writes and await self._first("cleared", not await self._read(1)):
+            if self._writes and None not in self._writes and await self._first("cleared", await self._lacks_parts()):
                 items = whole  # The rest would make no sense without the parts that have been removed.
             await self._add(None, items)
             await self._saved.store_stand_in()
+
+    async def _lacks_parts(self) -> bool:
+        """Return whether the tool calls of the turn's earlier parts have all been removed from the session."""
+        calls = {each.get("call_id") for items, _ in self._writes.values() for each in items} - {None}
+        return bool(calls) and calls.isdisjoint(each.get("call_id") for each in await self._read(_ALL))
 
     async def _add(self, part: str | None, items: list[TResponseInputItem]) -> None:
         session, scope = self._session, self._loop.scope

@@ -59,7 +59,9 @@ async def save_rest(
     note = notes.get(BEGUN, note_key := digest_of(["cut turns", name]))
     if first not in (turns := note.value["turns"] if note else []):
         notes.replace(BEGUN, note_key, {"turns": [*turns, first]})
-    await caller.run.record(caller, "conversation/part", [name, first, len(replies)], append)
+    # A later execution may get the whole reply in place of a fragment, and must then save again.
+    complete = sum(each.kind == "response" and each.state != "interrupted" for each in messages)
+    await caller.run.record(caller, "conversation/part", [name, first, complete], append)
     return entries
 
 

@@ -271,6 +271,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         around, key = _RUNNING.get(), (ctx.metadata or {}).get(_KEY)
         if (turn := OPEN_TURN.get()) and turn.place:
             turn.place.check_key(self.name, str(key))
+            turn.check_next_run(ctx.conversation_id, ctx.messages)
         how, options = f'metadata={{"{_KEY}": ...}}', with_inherited(self._loop_options)
         with open_loop(
             self.name, key, how, task=_CALLER.get(), prompt=ctx.prompt, context=ctx.deps, options=options

@@ -17,7 +17,7 @@ from pydantic_ai.messages import ModelMessage, ModelResponse, ToolReturnPart, re
 from tallystick.integrations._loops.ends import saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled
 from tallystick.integrations._loops.loop import NO_RESULT, Loop
-from tallystick.integrations.pydantic_ai._cut_turns import save_rest
+from tallystick.integrations.pydantic_ai._cut_turns import replies_in, save_rest
 from tallystick.integrations.pydantic_ai._turn_places import TurnPlace
 from tallystick.integrations.pydantic_ai._unsaved import awaiting_save, withdraw_finished
 from tallystick.runs.current import CURRENT
@@ -50,6 +50,19 @@ class OpenTurn:
     reply: ModelResponse | None = None
     is_unchecked: bool = False
     outcomes: dict[str, Outcome] = field(default_factory=dict)
+
+    def check_next_run(self, conversation_id: str | None, history: list[ModelMessage]) -> None:
+        """If the block starts over after a failure, leave the failed turn out, since it would follow the answer."""
+        if not (self.failure and self.loop and self.loop.scope):
+            return
+        failed = [each for each in self.new_messages() if each.conversation_id == conversation_id]
+        if failed and replies_in(failed).keys().isdisjoint(replies_in(history)):
+            self.failure = None
+            if self.loop.unsaved.warnings():
+                self.loop.scope.run.replay.notes.warn(
+                    "a block of store.turn runs an agent again after an error, without the tool calls that came before "
+                    "that error, so they may be repeated. Catch the error outside the block, and begin a new turn"
+                )
 
     async def to_save(self, caller: Scope) -> list[ModelMessage]:
         """Return the messages that the conversation needs although the turn has ended early, if any."""
