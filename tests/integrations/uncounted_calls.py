@@ -9,7 +9,6 @@ import pytest
 import tallystick
 from tallystick.integrations._loops.loop import open_loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions
-from tallystick.workflows.direct_model_calls import _add_trace_processor
 from tests.integrations.durable_scenario import simulate
 
 MODELS = tallystick.Limit("models", concurrency=1)
@@ -99,14 +98,10 @@ class UncountedCalls:
     def inner(self, request):
         module = pytest.importorskip(request.param)
         if request.param == "agents":
-            module.set_trace_processors([])  # The default one would send traces to OpenAI.
-            _add_trace_processor.cache_clear()
-            module.set_tracing_disabled(disabled=False)
+            module.set_tracing_disabled(disabled=True)
         elif request.param == "langgraph":
             pytest.importorskip("langchain_core")
-        yield request.param
-        if request.param == "agents":
-            module.set_tracing_disabled(disabled=True)
+        return request.param
 
     def _warnings(self, inner, work, budget, model_calls):
         async def pay(amount: int) -> None:

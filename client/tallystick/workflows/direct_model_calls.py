@@ -1,7 +1,7 @@
 """Notice that code calls a framework's model without an adapter, so that each replay would call it again.
 
-Each framework that the program has imported is watched through a public hook. OpenAI's SDK reports nothing while its
-tracing is off, and Pydantic AI shows only the first agent that starts.
+Each framework that the program has imported is watched through its hooks. Pydantic AI shows only the first agent that
+starts.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class DirectModelCalls:
     def watching(self) -> Iterator[None]:
         """Watch the tasks and threads that the block starts."""
         capture: Any = getattr(sys.modules.get("pydantic_ai"), "capture_run_conversation", nullcontext)
-        with capture() as self.captured, reporting_models(warn_if_direct):
+        with capture() as self.captured, reporting_models(_warn_if_direct):
             yield
 
     def check_captured(self, scope: Scope) -> None:
@@ -58,7 +58,7 @@ class DirectModelCalls:
                 scope.run.replay.notes.warn(_warning(scope, PYDANTIC_AI))
 
 
-def warn_if_direct(framework: str) -> None:
+def _warn_if_direct(framework: str) -> None:
     """Take a model call of the running code."""
     if (scope := CURRENT.get()) and scope.run.workflow and not (scope.inside or FRAMEWORK_LOOPS.get()):
         scope.run.warn(_warning(scope, framework))
@@ -73,9 +73,9 @@ def _warning(scope: Scope, framework: str) -> str:
 
 @contextmanager
 def reporting_models(on_call: Callable[[str], None]) -> Iterator[None]:
-    """Pass the framework's name to a function whenever a model of LangChain or an agent of OpenAI's SDK has replied."""
-    if "agents.tracing.processor_interface" in sys.modules:
-        _add_trace_processor()
+    """Pass the framework's name to a function whenever a model of LangChain replies or an agent of OpenAI starts."""
+    if hasattr(sys.modules.get("agents.run"), "set_default_agent_runner"):
+        watch_runner()
     handler = _langchain_handler() if "langchain_core" in sys.modules else None
     with setting(_ON_CALL, on_call), setting(_HANDLER, handler):
         yield
@@ -93,11 +93,16 @@ def _langchain_handler() -> object:
 
 
 @cache
-def _add_trace_processor() -> None:
-    def on_span_end(_processor: object, span: Any) -> None:
-        if span.span_data.type == "agent" and not span.error:
-            _ON_CALL.get()(OPENAI_AGENTS)
+def watch_runner() -> None:
+    """Wrap the default runner of OpenAI's SDK. A trace processor would see nothing while tracing is off."""
 
-    base = (tracing := import_module("agents.tracing")).TracingProcessor
-    unused = dict.fromkeys(base.__abstractmethods__, lambda *_, **__: None)
-    tracing.add_trace_processor(type("DirectModelCalls", (base,), {**unused, "on_span_end": on_span_end})())
+    def watched(method: str) -> object:
+        def call(_runner: object, *args: object, **options: object) -> Any:
+            _ON_CALL.get()(OPENAI_AGENTS)
+            return getattr(inner, method)(*args, **options)
+
+        return call
+
+    inner = (sdk := import_module("agents.run")).get_default_agent_runner()
+    methods = {name: watched(name) for name in ("run", "run_sync", "run_streamed")}
+    sdk.set_default_agent_runner(type("DirectModelCalls", (sdk.AgentRunner,), methods)())

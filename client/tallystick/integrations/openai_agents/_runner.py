@@ -23,7 +23,7 @@ from tallystick.integrations._loops.options import LoopOptions, Price, StepOptio
 from tallystick.integrations.openai_agents._copies import DurableCopies
 from tallystick.integrations.openai_agents._turn_session import TurnSession
 from tallystick.workflows.current_run import current_run
-from tallystick.workflows.direct_model_calls import OPENAI_AGENTS, warn_if_direct
+from tallystick.workflows.direct_model_calls import watch_runner
 
 ResultT = TypeVar("ResultT", RunResult, RunResultStreaming)
 
@@ -180,8 +180,9 @@ def _durable(
     config = RunConfig(**config) if isinstance(config, dict) else config
     if isinstance(prompt, RunState) or config.sandbox or getattr(config, "input_queue", None) is not None:
         raise unsupported(agent.name, "a RunState, a sandbox or an input queue", "Call Runner.run in a step")
-    if not isinstance(runner := get_default_agent_runner(), _SubagentRunner):
-        set_default_agent_runner(_SubagentRunner(runner))
+    if not isinstance(get_default_agent_runner(), _SubagentRunner):
+        watch_runner()  # That wrapper must be the inner one, which sees a subagent only once its loop is open.
+        set_default_agent_runner(_SubagentRunner(get_default_agent_runner()))
     steps, task = with_inherited(steps), asyncio.current_task()
     how, context = "run_agent(..., key=...)", options.get("context")
     if isinstance(context, agents.RunContextWrapper):  # `as_tool` passes one, with counts that differ in a replay.
@@ -253,7 +254,6 @@ class _SubagentRunner(AgentRunner):
 def _inherited() -> LoopOptions | None:
     """Return the options for a subagent. The first start in a loop is that of its own agent, and gets None."""
     if (copies := _AROUND.get()) is None or current_run() is None:
-        warn_if_direct(OPENAI_AGENTS)  # Unlike a trace processor, this works while tracing is off.
         return None
     is_subagent, copies.has_started = copies.has_started, True
     return copies.options if is_subagent else None

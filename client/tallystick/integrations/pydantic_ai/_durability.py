@@ -145,8 +145,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     If the tool no longer takes an approved argument, the run fails.
 
     To choose the threads for the tools of a `DynamicToolset`, use `UseThreadExecutor`. To notice a subagent without an
-    adapter, this one needs tracing in OpenAI's SDK, and uses `capture_run_messages` for Pydantic AI. So capture a
-    subagent's messages yourself only inside its tool. A tool that reports its own usage gets no such warning.
+    adapter, this one uses `capture_run_messages`. So capture a subagent's messages yourself only inside its tool. A
+    tool that reports its own usage gets no such warning.
 
     A replay doesn't repeat a finished tool's changes to `deps`. If they were to the public data of `deps` or of its
     dataclasses and models, a strict run is held before its next tool or effect, and `repeat` continues without them. A
