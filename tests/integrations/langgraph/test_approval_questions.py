@@ -42,3 +42,21 @@ def test_questions_name_their_tools_and_offer_true_and_false(mode, tools, size):
     asking = middleware.HumanInTheLoopMiddleware({"pay": True, "refund": True}, **mode)
     deploy(agents.create_agent(CallingBoth(remark="x" * size), [pay, refund], middleware=[asking]))
     simulate(scenario)
+
+
+def test_a_run_warns_if_its_cancel_keeps_the_no_to_one_call_from_the_model():
+    if "interrupt_mode" not in inspect.signature(middleware.HumanInTheLoopMiddleware).parameters:
+        pytest.skip("this version of LangChain has only one mode")
+
+    async def scenario(cluster, client):
+        async with client.worker(chat):
+            await has_status(run := await client.agent("ann").start(chat, "hi"), "waiting")
+            await client.answer(await anext(client.questions()), value=False)
+            await cluster.sleep(10)
+            await run.cancel()
+            await has_status(run, "cancelled")
+        assert ["an answer that wasn't yes" in each for each in (await run.info()).warnings] == [True]
+
+    asking = middleware.HumanInTheLoopMiddleware({"pay": True, "refund": True}, interrupt_mode="per_call")
+    deploy(agents.create_agent(CallingBoth(remark=""), [pay, refund], middleware=[asking]))
+    simulate(scenario)

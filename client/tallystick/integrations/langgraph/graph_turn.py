@@ -418,7 +418,8 @@ class _Turn:
         is_untyped = asked["schema"].keys() <= {YES_AND_NO}
         if is_untyped and isinstance(answer, str) and answer.strip().lower() in ("no", "false"):
             self._scope.run.replay.notes.warn(_NO_AS_TEXT)
-        if answer is False or (asked["tools"] and self._is_needed(asked, answer)):
+        is_approval = asked["tools"] or interrupts.is_asked_per_call(asked["value"])
+        if answer is False or (is_approval and self._is_needed(asked, answer)):
             self._declined.add(asked["key"].partition(":")[0])
 
     async def _warn_of_lost_answers(self) -> None:
