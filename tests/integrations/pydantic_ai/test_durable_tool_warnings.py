@@ -1,7 +1,11 @@
 """The warnings about what a tool has lost."""
 
 import pytest
+from pydantic_ai import Agent, Tool
 
+import tallystick
+from tallystick.integrations.pydantic_ai import TallystickDurability
+from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.pydantic_ai.test_durable_made_defaults import sending
 from tests.integrations.tool_warnings import ToolWarnings
 
@@ -11,3 +15,19 @@ pytestmark = pytest.mark.slow
 class TestWarnings(ToolWarnings):
     async def call(self, tool, context=None, timeout_s=None, **options):
         await sending({}, tools=[tool], tool_timeout=timeout_s, **options).run("go", deps=context)
+
+
+def test_a_retry_warns_if_a_call_that_has_taken_its_key_skips_an_added_approval():
+    async def pay() -> None:
+        keys.append(tallystick.current_run().effect_key)
+        if len(keys) == 1:
+            raise ConnectionError
+
+    async def body(_agent):
+        tools = [Tool(pay, requires_approval=bool(keys))]
+        await Agent("test", name="bot", tools=tools, capabilities=[TallystickDurability()]).run("go")
+
+    keys = []
+    execute(body, retries=1)
+    assert keys == [keys[0]] * 2
+    assert ["without the approval that it now needs" in each for each in PROGRAM["warnings"]] == [True]

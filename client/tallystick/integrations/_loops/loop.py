@@ -441,10 +441,14 @@ class Loop:
 
         was_asked, name = self.has_begun(f"approval/{tool}", place), self._first_name(f"tool/{tool}", place)
         made = None if was_asked else self._stored(f"tool/{tool}", place)
-        has_acted = (made and made.step and made.step.is_completed) or has_taken_key(_scope(), name)
-        if has_acted and not was_asked and digest_of(name) not in _scope().asked:
+        notes, is_made = _scope().run.replay.notes, made and made.step and made.step.is_completed
+        if (is_made or has_taken_key(_scope(), name)) and not was_asked and digest_of(name) not in _scope().asked:
+            if _scope().run.replay.retries and not is_made:
+                notes.warn(
+                    f"a retry calls the tool {tool!r} without the approval that it now needs, since that call had "
+                    "already taken its effect key. Check whether its effect is wanted"
+                )
             return True  # A deploy has added the approval since that call, which no answer could undo.
-        notes = _scope().run.replay.notes
         if not (made or notes.get(KEPT, digest_of(name))) and self.tool_calls.was_refused(f"approval/{tool}", place):
             return False
         keeps_approval = notes.get(KEPT, digest_of(self._first_name(f"approval/{tool}", place)))
