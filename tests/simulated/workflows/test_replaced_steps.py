@@ -263,6 +263,30 @@ async def test_a_run_warns_if_its_result_may_contradict_an_effect(cluster, clien
     assert ["Check that they agree" in each for each in (await run.info()).warnings] == [True] * differs
 
 
+@tallystick.workflow
+async def works_on_plan(agent):
+    await agent.receive()
+
+
+@tallystick.workflow(strict=True)
+async def hands_out_plan(agent):
+    task = await write(prompt())
+    await agent.edit_context("plan", lambda plan: plan.list("tasks").append(task), key="tasks")
+    await (await agent.client.agent("member").start(works_on_plan)).result()
+    return task
+
+
+@pytest.mark.parametrize("changed", ["new prompt", "old and longer prompt"])
+@simulated(contexts=True)
+async def test_a_run_warns_if_its_team_has_worked_on_another_plan_than_it_ends_with(cluster, client, changed):
+    async with client.worker(hands_out_plan, works_on_plan):
+        run = await waiting(client, hands_out_plan)
+        happened.append(changed)
+        await client.agent("member").send("done")
+        differs = await run.result(timeout_s=60) != "old"
+    assert ["call of agent.edit_context" in each for each in (await run.info()).warnings] == [True] * differs
+
+
 @tallystick.workflow(strict=True)
 async def reviews_turn(agent):
     draft = await turn(prompt()[:3])

@@ -190,6 +190,10 @@ class OutdatedDecisions:
         # A turn has its own check of its input, and a write is found only by equal arguments.
         if steps := [each for each in effects if is_of_program(root, each.label)]:
             self._warn_of_used(steps[0])
+        elif self._has_changes(root):  # Its key finds an edit whatever the values, and a team may have worked on it.
+            edits = [each for each in await self._delegated(root) if each.label == EDIT_CONTEXT]
+            if edits:
+                self._warn_of_used(edits[0])
 
     def _warn_of_used(self, effect: StoredCall) -> None:
         self._warn(f"since this run's call of {effect.label}", "Check that they agree")
