@@ -10,9 +10,10 @@ from pydantic_ai.models.function import FunctionModel
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
-from tests.integrations.durable_scenario import pay, world
+from tests.integrations.durable_scenario import pay, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.pydantic_ai.test_durable import bot, plain, respond, stream
+from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
 
@@ -93,6 +94,27 @@ def test_a_turn_is_saved_if_its_own_block_catches_the_outage_of_all_its_models(c
 
     assert (execute(body), PROGRAM["warnings"]) == (["fail", "booked 2"], ())
     assert "Later turns won't know" not in caplog.text
+
+
+@tallystick.workflow
+async def turn_of_new_conversation(agent):
+    store = TallystickConversationStore(agent.client)
+    async with store.turn(f"status {world.error.status_code}") as conversation:
+        await bot().run("fail", conversation=conversation)
+
+
+def test_a_rejected_retry_is_not_taken_for_the_outage_before_it():
+    async def scenario(_cluster, client):
+        async with client.worker(turn_of_new_conversation):
+            world.error = ModelHTTPError(503, "model")
+            await has_status(run := await client.agent("ann").start(turn_of_new_conversation), "failed")
+            world.error = ModelHTTPError(400, "model")
+            await run.retry()
+            with pytest.raises(Exception, match="400"):
+                await run.result()
+        return [each.conversation_id for each in await TallystickConversationStore(client).list_conversations()]
+
+    assert simulate(scenario) == ["status 503"]
 
 
 @pytest.mark.parametrize("starts_over", [True, False])

@@ -53,7 +53,7 @@ from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_questions import call_key
 from tallystick.runs.identity import call_digest, call_name, call_parts
-from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT
+from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Notes
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
 from tallystick.runs.races.contestants import contestants_in, contestants_of
@@ -248,7 +248,8 @@ class Loop:
                 raise
             except Exception as error:
                 if label == f"model/{self.name}" and is_outage(error) and not self.has_outage:
-                    outer.run.replay.notes.add(BEGUN, _outage_key(name), {})  # A replayed error lacks its causes.
+                    notes = outer.run.replay.notes
+                    notes.add(BEGUN, _outage_key(notes, name), {})  # A replayed error lacks its causes.
                 raise
             self._last_calls[name] = label, result
             if given:
@@ -263,9 +264,9 @@ class Loop:
 
         Such a turn is saved as far as it has got. One that the provider has rejected could make later turns fail too.
         """
-        replay = (self.scope or _scope()).run.replay
+        notes = (self.scope or _scope()).run.replay.notes
         failed = (each for each in self._replies[-1:] if self._last_calls[each][1] is None)
-        return any(replay.notes.get(BEGUN, _outage_key(each)) for each in failed)
+        return any(notes.get(BEGUN, _outage_key(notes, each)) for each in failed)
 
     def check_not_ended(self, label: str, place: JSON) -> None:
         """Raise the framework's error again if an earlier execution has ended the loop before this call."""
@@ -504,8 +505,11 @@ def _storable(arguments: JSON) -> JSON:
     return arguments
 
 
-def _outage_key(name: str) -> str:
-    return digest_of(["outage", name])
+def _outage_key(notes: Notes, name: str) -> str:
+    """The note of an outage belongs to one stored failure of a call, so it doesn't hold for the failure of a retry."""
+    _, digest, count = call_parts(name)
+    failure = notes.get(FAILURE, call_key(digest, count, 1))
+    return digest_of(["outage", failure.name if failure else name])
 
 
 def _approval_key(name: str, arguments: JSON) -> str:
