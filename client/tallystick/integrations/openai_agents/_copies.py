@@ -382,7 +382,7 @@ class DurableCopies:
         self, tool: FunctionTool, guardrail: agents.ToolInputGuardrail[Any], data: agents.ToolInputGuardrailData
     ) -> ToolGuardrailFunctionOutput:
         """A guardrail can't undo a call that it has admitted before. It still runs, since its own calls are counted."""
-        verdict = await guardrail.run(data)
+        verdict = await self._in_tool(guardrail.run(data))
         if self.loop.has_begun(f"tool/{tool.name}", place := self._places[data.context.tool_call_id]):
             return ToolGuardrailFunctionOutput.allow(verdict.output_info)
         if verdict.behavior["type"] == "reject_content":
@@ -394,12 +394,14 @@ class DurableCopies:
         self, at: int, guardrail: agents.ToolOutputGuardrail[Any], data: agents.ToolOutputGuardrailData
     ) -> ToolGuardrailFunctionOutput:
         stored = self._verdicts.get(data.context.tool_call_id, [])
-        return ToolGuardrailFunctionOutput(**stored[at]) if at < len(stored) else await guardrail.run(data)
+        if at < len(stored):
+            return ToolGuardrailFunctionOutput(**stored[at])
+        return await self._in_tool(guardrail.run(data))
 
     async def _approve(self, tool: FunctionTool, data: agents.ToolInputGuardrailData) -> ToolGuardrailFunctionOutput:
         loop, place, arguments = self.loop, self._places[data.context.tool_call_id], data.context.tool_arguments
         asks = loop.has_begun(f"approval/{tool.name}", place) or (
-            not loop.has_begun(f"tool/{tool.name}", place) and await _needs_approval(tool, data.context)
+            not loop.has_begun(f"tool/{tool.name}", place) and await self._in_tool(_needs_approval(tool, data.context))
         )
         if asks:
             self._keep_call(place, data.context.tool_call)
