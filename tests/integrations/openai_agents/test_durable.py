@@ -17,6 +17,7 @@ from pydantic import BaseModel
 import tallystick
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent, run_agent_streamed
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.scope import outside_runs
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
@@ -111,6 +112,44 @@ class TestScenario(scenario.DurableScenario, SavedTurns):
 
         assert scenario.simulate(clearing) == ["hi", "done: hi", "fail", "booked 2", "done: fail"]
 
+    def test_a_later_part_has_the_whole_turn_if_the_first_was_cleared(self):
+        timeouts_s, seen = iter([3, 4]), []
+
+        async def body(agent):
+            if timeout_s := next(timeouts_s, None):
+                with outside_runs():
+                    await TallystickSessions(agent.client).session("ann").clear_session()
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await self.saved_turn(agent, "twice")
+            finally:
+                with outside_runs():
+                    seen.append([each.text for each in await self.conversation(agent.client, "ann") if each.text])
+
+        execute(body, retries=2)
+        whole = ["twice", "booked 3", "booked 4", "done: twice"]
+        assert seen == [whole[:2], whole[:3], whole, whole]
+
+    def test_a_replay_reads_a_session_only_for_the_models_history(self):
+        class Session:
+            session_id = "ann"
+
+            async def get_items(self, limit=None):
+                reads[-1] += limit != 1
+                return items[-(limit or 0) :]
+
+            async def add_items(self, new):
+                items.extend(new)
+
+        async def body(_agent):
+            world.is_down = not reads
+            reads.append(0)
+            await run_agent(bot(), "fail", session=Session())
+
+        reads, items = [], []
+        execute(body, retries=1)
+        assert (reads[2:], len(items)) == ([1], 4)
+
 
 class TestDefaults(ApprovedDefaults):
     async def buy_with(self, refund):
@@ -182,6 +221,28 @@ def test_a_relaxed_guardrail_does_not_revive_a_turn_whose_error_was_handled():
             return await answer(bot().clone(input_guardrails=[guard]), "twice")
 
     assert (execute(body), world.bank) == (None, {})
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("asker", ["input guardrail", "output guardrail", "needs_approval"])
+def test_a_suspension_beside_a_tool_is_not_reported_as_its_fatal_exception(asker, monkeypatch):
+    async def ask(*_):
+        await tallystick.current_run().agent.ask("Sure?")
+        return asker != "needs_approval" and agents.ToolGuardrailFunctionOutput.allow()
+
+    async def body(_agent):
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context["message"]))
+        return await answer(desk)
+
+    desk, reports = bot(), []
+    if asker == "input guardrail":
+        desk.tools[0].tool_input_guardrails = [agents.ToolInputGuardrail(ask)]
+    elif asker == "output guardrail":
+        desk.tools[0].tool_output_guardrails = [agents.ToolOutputGuardrail(ask)]
+    else:
+        desk.tools[0].needs_approval = ask
+    monkeypatch.setitem(scenario.SCRIPTS, "go", [[("refund", 3), ("pay", 4)]])
+    assert (execute(body, [True, True]), reports) == ("done: go", [])
 
 
 def test_a_lower_limit_holds_the_run_before_a_fallback_repeats_a_finished_turn():

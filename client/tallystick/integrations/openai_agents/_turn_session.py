@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final
 
 from agents import RunContextWrapper, Session, TResponseInputItem
@@ -44,6 +44,8 @@ class TurnSession:
         self._earlier: dict[int | None, list[TResponseInputItem]] = {}
         self._has_ended = False
         self._writes: dict[str | None, tuple[list[TResponseInputItem], int]] = {}
+        self._whole_parts: set[str] = set()
+        """The parts that begin the turn again, since the session had lost those before them."""
         self._options: dict[str, Any] = {}
         if "wrapper" in inspect.signature(session.get_items).parameters:
             self._options["wrapper"] = context if isinstance(context, RunContextWrapper) else RunContextWrapper(context)
@@ -100,24 +102,36 @@ class TurnSession:
             if part not in self._writes:  # Otherwise a cancel has interrupted this method.
                 if not self._loop.has_begun("session/read", part) and (self._has_ended or not items):
                     break
-                await self._add(part, await self._first(part, items))
-            items = _without(items, self._writes[part][0])
+                await self._add_part(part, items, whole)
+            items = _without(whole if part in self._whole_parts else items, self._writes[part][0])
         if self._has_ended:
-            if self._writes and None not in self._writes and await self._first("cleared", await self._lacks_parts()):
-                items = whole  # The rest would make no sense without the parts that have been removed.
+            if self._writes and None not in self._writes and await self._read_once("cleared", self._lacks_parts):
+                items = whole
             await self._add(None, items)
             await self._saved.store_stand_in()
 
+    async def _add_part(self, part: str, rest: list[TResponseInputItem], whole: list[TResponseInputItem]) -> None:
+        async def choose() -> object:
+            return {"whole": whole} if await self._lacks_parts() else rest
+
+        if isinstance(items := await self._read_once(part, choose), dict):
+            self._whole_parts.add(part)
+            items = items["whole"]
+        await self._add(part, items)
+
     async def _lacks_parts(self) -> bool:
-        """Return whether the tool calls of the turn's earlier parts have all been removed from the session."""
+        """Return whether the session has lost all tool calls of the turn's parts, so the rest would make no sense."""
         calls = {each.get("call_id") for items, _ in self._writes.values() for each in items} - {None}
         return bool(calls) and calls.isdisjoint(each.get("call_id") for each in await self._read(_ALL))
 
     async def _add(self, part: str | None, items: list[TResponseInputItem]) -> None:
+        async def length() -> int:
+            return len(await self._read(_ALL))
+
         session, scope = self._session, self._loop.scope
         if part not in self._writes:  # Otherwise a cancel has interrupted this write, which must stay the same.
             takes_key, end = isinstance(session, TallystickSession), f"end before {part}" if part else "end"
-            self._writes[part] = items, 0 if takes_key else await self._first(end, len(await self._read(_ALL)))
+            self._writes[part] = items, 0 if takes_key else await self._read_once(end, length)
         items, start = self._writes[part]
         key = digest_of([scope.run.effect_seed, scope.id, self._loop.id, part]) if scope and scope.run.workflow else ""
 
@@ -146,7 +160,11 @@ class TurnSession:
         async def keep() -> object:
             return value
 
-        return await self._loop.call("session/read", place, keep, RetryPolicy())
+        return await self._read_once(place, keep)
+
+    async def _read_once(self, place: str | int, read: Callable[[], Awaitable[object]]) -> Any:
+        """Return the result of `read` as a step, so that a replay doesn't call it."""
+        return await self._loop.call("session/read", place, read, RetryPolicy())
 
 
 def _with_closed_approvals(items: list[Any]) -> list[Any]:
