@@ -433,7 +433,7 @@ class _Step:
                 raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.
             if loop.tool_calls.was_refused(label, place):
                 raise ModelRetry(REFUSED)
-            loop.check_not_ended(label, place)
+            loop.check_not_ended(label, place)  # `loop.call` checks too late to keep this call out of a saved turn.
             if running := _RUNNING.get():
                 running.tool_places[ctx.tool_call_id] = place
         elif isinstance(kind, durable.ModelRequestId):
