@@ -223,7 +223,8 @@ class SyncContext:
                 "quorum": on the disks of a majority.
 
         Returns:
-            Cursor of what the replica contains then; None with "disk" if no node was reached yet.
+            With "quorum", the cursor of what the replica contains then. With the other levels, it is the newest one
+            from a node, which may lack earlier edits after a failover; None with "disk" if no node was reached yet.
 
         Raises:
             Unavailable: this was not reached in time. The edits are kept, and sent later.

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 logger: Final = logging.getLogger(__name__)
 
 OFFLINE_AFTER_S: Final = 2.0
-"""How long opening waits for a node if the local store already has the document."""
+"""How long opening waits for a node if the local store has the document, or for one with this client's last edits."""
 
 
 class Context:
@@ -102,7 +102,8 @@ class Context:
             on_changes=self._audience.notify,
             check_edit=self._check_edit,
         )
-        self._link = SyncLink(calls, contexts, writers, origin, self._state, store)
+        patience_s = min(OFFLINE_AFTER_S, timeout_s / 2)
+        self._link = SyncLink(calls, contexts, writers, origin, self._state, store, patience_s=patience_s)
         self._delivery = Delivery(self.name, self._state, store, self._link.status, self._link.seek_majority)
         self._stored = StoredContext(calls, contexts, writers, origin.ref, actor=origin.actor)
         self._past = SnapshotReader(calls, origin.ref)
@@ -286,7 +287,8 @@ class Context:
                 "quorum": on the disks of a majority.
 
         Returns:
-            Cursor of what the replica contains then; None with "disk" if no node was reached yet.
+            With "quorum", the cursor of what the replica contains then. With the other levels, it is the newest one
+            from a node, which may lack earlier edits after a failover; None with "disk" if no node was reached yet.
 
         Raises:
             Unavailable: this was not reached in time. The edits are kept, and sent later.

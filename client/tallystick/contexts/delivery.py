@@ -55,7 +55,7 @@ class Delivery:
         """Wait until all edits made so far are stored; see `Context.flush`."""
         if ack not in ("disk", "local", "quorum"):
             raise Invalid(f"unknown acknowledgement level: {ack!r}", metadata={"field": "ack"})
-        state = self._state
+        state, status = self._state, self._status
         try:
             async with asyncio.timeout(limit_s):
                 await state.until_reported()
@@ -63,6 +63,8 @@ class Delivery:
                     await self._store.synced()
                 else:
                     await state.until_stored(by_quorum=ack == "quorum")
+                if ack == "quorum":  # No cursor can cover edits that the cluster has lost for good.
+                    await state.until(lambda: not status.node_may_lag or status.resend_failure is not None)
         except TimeoutError:
             if state.replica.has_finished:
                 causes = ", ".join(map(repr, state.replica.open_causes))
@@ -71,6 +73,12 @@ class Delivery:
                     f"kept. Waited {limit_s} s"
                 ) from None
             unsent = len(state.outbox)
+            if not unsent and status.node_may_lag:
+                raise Unavailable(
+                    f"all edits of {self._name!r} are stored, but the node in reach lacks earlier edits that this "
+                    f"replica has, so there is no cursor for them yet. Waited {limit_s} s",
+                    metadata={"unsent": "0"},
+                ) from status.failure
             raise Unavailable(
                 f"{unsent} edits of {self._name!r} did not reach {ack!r} within {limit_s} s; they are "
                 f"kept and sent later{self._blocked_by()}",

@@ -2,16 +2,20 @@
 
 - Updates are applied in the order in which the node sends them. If some are missing, the difference is requested
   (`SyncResync`).
+- After a stream has resumed, the difference is requested again until the node has all that the replica had then.
 - Nothing is applied while a local transaction is open.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
-from typing import Final
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.retry import Failure
+from tallystick.contexts import deletions
 from tallystick.contexts.changes import Author
 from tallystick.contexts.full_resync import FullResync
 from tallystick.contexts.lib0 import covers, read_state_vector
@@ -22,13 +26,22 @@ from tallystick.contexts.store import StoredReplica
 from tallystick.contexts.sync_status import SyncStatus
 from tallystick.contexts.sync_stream import OPEN_S, Stream
 from tallystick.contexts.writer_ids import WriterIdPool
-from tallystick.errors import Corrupt
+from tallystick.errors import Corrupt, TallystickError
 from tallystick.v1 import context_pb2
 
 SHORT_BYTES: Final = 1024
 """Size up to which state vectors are compared after every update, longer ones after each `COMPARE_EVERY`th."""
 COMPARE_EVERY: Final = 64
 EMPTY_UPDATE: Final = b"\x00\x00"
+COMPARE_AGAIN_S: Final = 0.25
+"""Time between two comparisons of a replica with a node that lacks some of its edits."""
+
+
+class _Content(NamedTuple):
+    """The edits of a document. `deletions` is an update without items."""
+
+    state_vector: bytes
+    deletions: bytes
 
 
 class UpdateReceiver:
@@ -40,6 +53,7 @@ class UpdateReceiver:
         self._pushes = 0
         self._clocks: dict[int, int] = {}
         self._parts = bytearray()
+        self._resumed_with: _Content | None = None
 
     async def replace_document(self, info: context_pb2.ContextInfo, supply: WriterIdPool) -> None:
         """Fetch the full document, and replace the current one.
@@ -67,7 +81,7 @@ class UpdateReceiver:
         changes = state.begin(
             guid=info.guid, epoch=info.epoch, schema=info.schema, content=content, writer=writer, from_id=plan.from_id
         )
-        status.exchange = None
+        status.exchange, status.node_may_lag = None, False
         state.reapply(plan.edits, plan.resent, changes)
         self._caught_up(cursor)
 
@@ -97,9 +111,31 @@ class UpdateReceiver:
         update = bytes(self._parts)
         self._parts.clear()
         await self._state.idle()
+        if self._status.node_may_lag:
+            self._status.node_may_lag = self._node_lags(update, part.cursor.state_vector)
         if update not in (b"", EMPTY_UPDATE):
             self._state.apply_remote(update, _common_author(part.edits))
         self._caught_up(part.cursor)
+
+    def _node_lags(self, difference: bytes, state_vector: bytes) -> bool:
+        """Return whether the node lacks edits that the replica had at first. A difference has all of its deletions."""
+        if self._resumed_with is None:
+            own = self._state.replica.state_vector()
+            self._resumed_with = _Content(own, self._state.replica.doc.get_update(own))
+        if not covers(read_state_vector(state_vector), read_state_vector(self._resumed_with.state_vector)):
+            return True
+        return not deletions.include([deletions.of(difference, state_vector)], self._resumed_with.deletions)
+
+    async def compare_while_node_lags(self) -> None:
+        """Request the difference until the node has caught up with the replica."""
+        state, status = self._state, self._status
+        with suppress(TallystickError):  # the context is closed
+            await state.until(lambda: status.is_online)
+            await state.until_stored(by_quorum=False)  # The node can't have the waiting edits before that.
+            while status.node_may_lag and not status.is_draining:
+                if status.resend_failure is None and not self._parts:
+                    await self._resync()
+                await asyncio.sleep(COMPARE_AGAIN_S)
 
     async def apply_pushed(self, pushed: context_pb2.SyncPushed) -> None:
         """Apply an update, or request the difference if earlier ones are missing. Raises `Corrupt` if pycrdt can't."""

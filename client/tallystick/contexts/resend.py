@@ -13,21 +13,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeAlias
-
-import pycrdt
+from typing import Final
 
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.endpoint import Endpoint
+from tallystick.contexts import deletions
 from tallystick.contexts.lib0 import Reader, covers, read_state_vector
 from tallystick.contexts.limits import DOCUMENT_BYTES, UPDATE_BYTES
 from tallystick.contexts.replica_state import ReplicaState
 from tallystick.contexts.sync_status import SyncStatus
 from tallystick.contexts.sync_stream import OPEN_S, Stream
-from tallystick.contexts.typed_document import convert_panics
 from tallystick.contexts.writer_reuse import WriterReuseDetector
 from tallystick.errors import Corrupt, TallystickError, Unavailable, error_for
 from tallystick.v1 import context_pb2
@@ -43,9 +40,6 @@ MERGE_S: Final = 30.0
 """How long a node may take to merge what was missing."""
 
 RESENT_CAUSE: Final = "resent"
-
-_Ranges: TypeAlias = list[tuple[int, int]]
-_Deletions: TypeAlias = dict[int, _Ranges]
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +128,7 @@ class Resender:
             if not _lacks_items(held, theirs):
                 if not covers(read_state_vector(theirs), read_state_vector(held.state_vector)):
                     return False  # edits in the outbox may have deleted values by replacing them: compare later
-                if not _lacks_deletions(held, _only_deletions(difference, theirs)):
+                if not _lacks_deletions(held, deletions.of(difference, theirs)):
                     return True
             update = await self._missing(theirs, opening.epoch)
             return update is not None and await self._send(stream, update, opening.epoch)
@@ -195,6 +189,7 @@ class Resender:
                 error,
             )
         self._status.resend_failure = error
+        self._state.notify_waiters()
 
 
 async def _read_difference(stream: Stream) -> tuple[bytes, bytes] | None:
@@ -225,42 +220,5 @@ def _lacks_deletions(held: _Held, theirs: bytes) -> bool:
     """Return whether a node with these deletions lacks some that the outbox won't bring."""
     if held.deletions == theirs:
         return False
-    known = _read_deletions([theirs, *(_only_deletions(update, held.state_vector) for _, update in held.pending)])
-    for writer, ranges in _read_deletions([held.deletions]).items():
-        others = known.get(writer, [])
-        for start, end in ranges:
-            place = bisect_right(others, start, key=lambda other: other[0]) - 1
-            if place < 0 or others[place][1] < end:
-                return True
-    return False
-
-
-def _only_deletions(update: bytes, state_vector: bytes) -> bytes:
-    """Return an update without its items, which the state vector covers. Raises `Corrupt` if pycrdt can't read it."""
-    with convert_panics():
-        return pycrdt.get_update(update or b"\x00\x00", state_vector or b"\x00")
-
-
-def _read_deletions(updates: Iterable[bytes]) -> _Deletions:
-    """Return the ids that updates without items delete: by writer, sorted ranges that don't touch each other."""
-    found: _Deletions = {}
-    for update in updates:
-        reader = Reader(update)
-        if reader.uint():
-            raise Corrupt("pycrdt returned items where only deletions were requested")
-        for _ in range(reader.uint()):
-            ranges = found.setdefault(reader.uint(), [])
-            for _ in range(reader.uint()):
-                start = reader.uint()
-                ranges.append((start, start + reader.uint()))
-    return {writer: _joined(ranges) for writer, ranges in found.items()}
-
-
-def _joined(ranges: _Ranges) -> _Ranges:
-    joined: _Ranges = []
-    for start, end in sorted(ranges):
-        if joined and start <= joined[-1][1]:
-            joined[-1] = joined[-1][0], max(joined[-1][1], end)
-        else:
-            joined.append((start, end))
-    return joined
+    pending = (deletions.of(update, held.state_vector) for _, update in held.pending)
+    return not deletions.include([theirs, *pending], held.deletions)

@@ -7,6 +7,7 @@
   could not apply an update.
 - A new replica starts only at a node that has applied all changes of contexts that this client knows: another node may
   still have a deleted document of the same name. Later any node will do, since editing needs no majority.
+- For a short time, a new replica also passes over nodes that lack what this client's closed replicas have written.
 - Before a stream resumes, the link checks whether another replica used this one's writer ids (`WriterReuseDetector`).
 - After it has resumed, the node gets what the cluster has lost of this replica's document (`Resender`).
 - A stream leaves a node that has no contact with the leader, if another node has (`LeaderContacts`).
@@ -73,6 +74,9 @@ class DocumentSource:
 class SyncLink:
     """Synchronizes one replica.
 
+    Args:
+        patience_s: how long a new replica looks for a node that has the edits of this client's earlier ones.
+
     Attributes:
         status: state of the connection.
         supply: writer ids.
@@ -87,12 +91,16 @@ class SyncLink:
         origin: DocumentSource,
         state: ReplicaState,
         store: Store,
+        *,
+        patience_s: float,
     ) -> None:
         self._calls, self._contexts = calls, contexts
         self._origin, self._state, self._store = origin, state, store
         self._stream: Stream | None = None
         self._new_guid = bytes.fromhex(calls.runtime.new_key())
         self._is_created = False
+        self._patience_s = patience_s
+        self._patient_until_s = 0.0
         self.status = SyncStatus(origin.after)
         self.supply = WriterIdPool(calls, writers, origin.ref.name, state, store, self.status)
         self.schema = _WantedSchema(origin.ref.name, origin.schema, state)
@@ -102,6 +110,7 @@ class SyncLink:
 
     async def run(self) -> TallystickError:
         """Synchronize until the context is refused permanently or the client is closed, and return that error."""
+        self._patient_until_s = self._calls.runtime.clock() + self._patience_s
         resend = partial(self._resender.run, lambda: None if self._stream is None else self._stream.endpoint)
         async with LongLivedTasks() as tasks:
             tasks.start("writer ids", self.supply.run, restarts=True)
@@ -227,16 +236,22 @@ class SyncLink:
         first = await stream.read(OPEN_S + (self._calls.timeout_s if status.after is not None else 0))
         info = self._on_opened(stream.endpoint, first)
         if is_whole:
+            if not state.guid:
+                self._check_has_own_edits(stream, first.opened.cursor)
             self.supply.expect(info.guid, info.epoch)
             await receiving.replace_document(info, self.supply)
         else:
             await self._check_reuse(info, first.opened.cursor)
             if info.epoch != state.epoch:
                 sending.on_new_epoch()
+            else:
+                status.node_may_lag = True
         self._take_schema(info, has_asked=bool(opening.new_roots))
         state.outbox.restart()
         watching = self._watch_node(stream, first.opened.header.age_ms)
         tasks = [asyncio.create_task(sending.run()), asyncio.create_task(watching)]
+        if status.node_may_lag:
+            tasks.append(asyncio.create_task(receiving.compare_while_node_lags()))
 
         def reopen_if_cancelled(task: asyncio.Task[None]) -> None:
             if task.cancelled():
@@ -296,6 +311,19 @@ class SyncLink:
             text = f"{endpoint.address} has a different document under this name"
             raise AttemptError(Failure(NotFound(text, reason=Reason.CONTEXT_NOT_FOUND)))
         return info
+
+    def _check_has_own_edits(self, stream: Stream, cursor: context_pb2.Cursor) -> None:
+        """Raise `AttemptError` if the node lacks what this client has written, as long as another node may be found."""
+        if not self.supply.lacks_kept_edits(cursor):
+            return
+        if self._calls.runtime.clock() < self._patient_until_s:
+            text = f"{stream.endpoint.address} has not yet received this client's last edits of the context"
+            raise AttemptError(Failure(Unavailable(text, reason=Reason.BEHIND)))
+        logger.warning(
+            "the context %r opens without edits that this client has made earlier, because no node in reach has them. "
+            "They appear when such a node is back. To wait for them, open it with `after=` and the cursor of a `flush`",
+            self._origin.ref.name,
+        )
 
     async def _check_reuse(self, info: context_pb2.ContextInfo, cursor: context_pb2.Cursor) -> None:
         """Raise `ReopenStream` if another replica wrote under our writer ids."""

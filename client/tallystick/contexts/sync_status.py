@@ -23,6 +23,8 @@ class SyncStatus:
         failures: number of failed connections in a row.
         is_online: a node is connected, and the replica has caught up with it.
         has_caught_up: the replica has caught up at least once.
+        node_may_lag: a stream has resumed at a node that isn't known to have all that the replica had then. Its cursors
+            may leave out edits that another node has acknowledged.
         is_draining: edits of the previous generation are being sent; updates of others are ignored.
         takes_drawn_writers: all nodes accept writer ids that replicas draw.
     """
@@ -35,6 +37,7 @@ class SyncStatus:
     failures: int = 0
     is_online: bool = False
     has_caught_up: bool = False
+    node_may_lag: bool = False
     is_draining: bool = False
     takes_drawn_writers: bool = False
 

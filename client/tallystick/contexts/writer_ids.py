@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from os import getpid
 from typing import Final
@@ -23,7 +23,7 @@ import pycrdt
 
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.retry import wait_s
-from tallystick.contexts.lib0 import read_state_vector
+from tallystick.contexts.lib0 import covers, read_state_vector
 from tallystick.contexts.limits import SPARES, WRITERS_ASKED
 from tallystick.contexts.replica_state import ReplicaState
 from tallystick.contexts.store import Store, StoredReplica
@@ -119,6 +119,10 @@ class WriterIdClient:
         if self._kept_count > KEPT_WRITERS:
             self._kept_count -= len(self._kept.pop(next(iter(self._kept))))
 
+    def kept(self, name: str) -> Sequence[KeptWriter]:
+        """Return the ids that closed replicas of this context had, and that no other replica has taken."""
+        return self._kept.get(name, ())
+
     def take_kept(self, name: str) -> KeptWriter | None:
         """Remove and return an id that a closed replica of this context had; None if there is none."""
         if name not in self._kept:
@@ -208,6 +212,16 @@ class WriterIdPool:
         state.load(stored, kept.writer)
         if not self._continues(kept, stored.guid, stored.epoch, read_state_vector(state.replica.state_vector())):
             state.take_writer(await self._first(stored))
+
+    def lacks_kept_edits(self, cursor: context_pb2.Cursor) -> bool:
+        """Return whether a node's document lacks items that were written under the ids of closed replicas."""
+        closed = (self._kept, *self._writers.kept(self._name))
+        wanted = {
+            kept.writer: kept.clock
+            for kept in closed
+            if kept and (kept.guid, kept.epoch) == (cursor.guid, cursor.epoch)
+        }
+        return bool(wanted) and not covers(read_state_vector(cursor.state_vector), wanted)
 
     def expect(self, guid: bytes, epoch: int) -> None:
         """Record which document the next call of `fresh` is for."""
