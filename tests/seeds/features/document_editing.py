@@ -6,6 +6,8 @@
   undecided.
 - Every acknowledged edit is in the document, unless it was handed back to its author or a node keeps it aside. An edit
   that was handed back as not stored is not in it.
+- A replica that is opened with a cursor, and a saved version, have every acknowledged edit that the editor's replica
+  had at its flush. That includes the edits of others, and its own ones unless it has begun at a node without them.
 - Editors remove elements of others from the list and the text. A removal takes only the element that its author saw.
 """
 
@@ -48,6 +50,13 @@ class Edit(NamedTuple):
     kind: str
     element: str
     is_added: bool = True
+
+
+class _Flushed(NamedTuple):
+    """The cursor of a flush, and the edits that it has to cover."""
+
+    cursor: Cursor
+    edits: list[Edit]
 
 
 @dataclass
@@ -142,7 +151,9 @@ class Editor:
         self._replicas = 0
         self._pending: list[Edit] = []
         """Edits of the current replica that no majority has acknowledged, in order."""
-        self._cursor: Cursor | None = None
+        self._flushed: _Flushed | None = None
+        self._lacked: set[Edit] = set()
+        """Acknowledged edits of this editor's earlier replicas that the current one has begun without."""
 
     async def run(self, client: Client, ends_s: float) -> None:
         """Edit until `ends_s`, with a new replica from time to time."""
@@ -169,6 +180,7 @@ class Editor:
         if self.records is not self._edits[context.guid]:
             self.records = self._edits[context.guid]
             self._pending.clear()  # these were edits of a deleted document
+        self._lacked = self._own() - elements(context.to_json()).keys()
         context.on_refused(self._on_refused)
         while self._cluster.now_s < ends_s:
             await asyncio.sleep(self._rng.expovariate(1 / PAUSE_S))
@@ -188,8 +200,8 @@ class Editor:
                 await self._flush(context, self._rng.choice(self._acks))
             if self._is_roaming:
                 continue
-            if self._cursor is not None and self._cursor.guid == context.guid and self._rng.random() < 0.1:
-                await self._read_back(self._cursor)
+            if self._flushed is not None and self._flushed.cursor.guid == context.guid and self._rng.random() < 0.1:
+                await self._read_back(*self._flushed)
             if self._rng.random() < _VERSIONS:
                 await self._save_version(context)
 
@@ -218,23 +230,28 @@ class Editor:
         if level == "quorum":
             self.records.quorum.update(dict.fromkeys(edits))
             del self._pending[: len(edits)]
-            self._cursor = cursor
+            self._flushed = _Flushed(cursor, self._contained(context))
 
     async def _save_version(self, context: Context) -> None:
-        name, own = f"{self._name}-{self._count}", self._own()
+        name, contained = f"{self._name}-{self._count}", self._contained(context)
         try:
             await context.save_version(name, timeout_s=FLUSH_S)
         except (Unavailable, Undecided, Refused):  # a retry may find a version of an earlier attempt with other content
             return
-        self.records.versions[name] = own
+        self.records.versions[name] = contained
 
-    def _own(self) -> list[Edit]:
+    def _own(self) -> set[Edit]:
         """Return the editor's own acknowledged edits."""
-        return [edit for edit in self.records.quorum if edit.element.startswith(self._name)]
+        return {edit for edit in self.records.quorum if edit.element.startswith(self._name)}
 
-    async def _read_back(self, cursor: Cursor) -> None:
+    def _contained(self, context: Context) -> list[Edit]:
+        """Return the acknowledged edits that the replica has, or ought to have."""
+        own, seen = self._own() - self._lacked, elements(context.to_json())
+        return [edit for edit in self.records.quorum if edit in own or seen[edit]]
+
+    async def _read_back(self, cursor: Cursor, edits: Sequence[Edit]) -> None:
         """Check that a new replica from any node, opened with a cursor, has all edits acknowledged up to it."""
-        own, records = self._own(), self.records
+        records = self.records
         node_id = self._rng.choice(self._cluster.node_ids)
         try:
             async with (
@@ -246,9 +263,9 @@ class Editor:
                     return
         except (NotFound, Unavailable):
             return
-        for edit in own:
+        for edit in edits:
             if _must_be_there(edit, records) and not seen[edit]:
-                records.wrong.append(f"{edit} was acknowledged to who does not see it at {node_id}")
+                records.wrong.append(f"{edit} is missing at {node_id}, although the cursor of a flush should cover it")
 
     # Edits.
 
