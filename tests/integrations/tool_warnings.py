@@ -53,6 +53,31 @@ class ToolWarnings:
         assert charged == ([[]] if ending == "repeat" and is_tool else [])
         assert list(world.bank.values()) == ([0] if ending == "repeat" else [])
 
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("write", ["update", "send", "start"])
+    def test_it_is_also_held_before_it_writes_or_sends_what_such_a_context_has(self, write):
+        async def body(agent):
+            cart = []
+
+            async def add() -> None:
+                cart.append(30)
+
+            await self.call(add, cart)
+            await agent.sleep(60)
+            till = agent.client.agent("till")
+            if write == "start":
+                await till.start("charge", cart)
+            else:
+                await (agent.update if write == "update" else till.send)({"cart": cart})
+
+        async def scenario(_cluster, client):
+            async with client.worker(replayed):
+                await is_held(await client.agent("ann").start(replayed))
+                assert "lack what the tool 'add'" in (await anext(client.questions(holds=True))).value
+
+        PROGRAM["body"] = body
+        simulate(scenario)
+
     def test_a_lost_change_does_not_hold_a_turn_with_another_context(self):
         execute(self._shopping(charged := [], second_context=lambda _cart: ["other"]))
         assert len(charged) == 1

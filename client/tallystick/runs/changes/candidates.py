@@ -223,7 +223,12 @@ def is_unmarked_effect(stored: StoredCall) -> bool:
     """Return whether only its label shows that a call is an effect, since 0.3.0 didn't store that."""
     if stored.origin.effect or stored.origin.outer or stored.lasting:
         return False
-    return stored.label in EFFECTS or stored.label in _WRITES or stored.label.startswith(CHILD)
+    return stored.label in EFFECTS or is_write(stored.label)
+
+
+def is_write(label: str) -> bool:
+    """Return whether a label is that of a write to a state, a message, or the start of another run."""
+    return label in _WRITES or label.startswith(CHILD)
 
 
 def is_of_program(scope: Scope, label: str) -> bool:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import is_of_program
+from tallystick.runs.changes.candidates import is_of_program, is_write
 from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.stored_calls import StoredCall
@@ -40,7 +40,9 @@ class LostChanges:
         """Before one of the workflow's own effects, check the context of its last turn, which it may have read."""
         scope = call.caller.scope
         is_cleanup = call.caller.handling is not None or self._replay.before_cancel
-        if self._of_last_turn in self and is_of_program(scope, call.label) and not (scope.inside or is_cleanup):
+        if self._of_last_turn not in self or scope.inside or is_cleanup:
+            return
+        if is_of_program(scope, call.label) or is_write(call.label):
             await self.check(call, self._of_last_turn, "after a turn with")
 
     async def check(self, call: Call, context: object, how: str = "with") -> None:
