@@ -325,7 +325,7 @@ def test_a_retried_run_makes_the_failed_step_again():
 
 @tallystick.workflow
 async def two_turns(agent):
-    outputs = [await run_graph(agent, deployed.graph, {"log": [text]}) for text in "ab"]
+    outputs = [await run_graph(agent, deployed.graph, {"log": [text]}, thread(agent.name)) for text in "ab"]
     await agent.sleep(60)
     return outputs
 

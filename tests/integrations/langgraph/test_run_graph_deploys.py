@@ -14,6 +14,7 @@ from langgraph.types import Command, Send, interrupt
 import tallystick
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import simulate, world
+from tests.integrations.langgraph.graphs import thread
 from tests.integrations.langgraph.test_run_graph import (
     Model,
     State,
@@ -524,13 +525,13 @@ def test_an_unchanged_subgraph_may_loop_defer_send_and_join(around, graph, round
 
 @tallystick.workflow(strict=True)
 async def rerouted_job(agent):
-    await run_graph(agent, routed("pay"), {"log": []})
+    await run_graph(agent, routed("pay"), {"log": []}, thread("ann"))
 
 
 @pytest.mark.long
 def test_an_open_turn_keeps_its_routing_if_the_new_workflow_has_another_name():
     async def scenario(_cluster, client):
-        deploy(routed(END))
+        deploy(routed(END), config=thread("ann"))
         async with client.worker(job):
             await has_status(old := await client.agent("ann").start(job), "waiting")
         async with client.worker(rerouted_job):

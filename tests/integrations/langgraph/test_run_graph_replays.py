@@ -13,6 +13,7 @@ import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, aonce, once, run_graph
 from tallystick.runs.pitfalls import warn_once
 from tests.integrations.durable_scenario import INPUT_TOKENS, pay, simulate, world
+from tests.integrations.langgraph.graphs import thread
 from tests.integrations.langgraph.test_run_graph import (
     Model,
     answer_next,
@@ -225,10 +226,12 @@ def test_a_hold_says_how_to_insert_a_turn_before_an_unfinished_one_of_its_thread
         async def review():
             return interrupt("Go on?")
 
+        saver = TallystickSaver(agent.client)
         if world.begun["deploy"]:
             key = "added" if world.begun["key"] else None
-            await run_graph(agent, sequence(lambda: think("ok")), {"log": [await think("B")]}, key=key)
-        return (await run_graph(agent, sequence(lambda: charge(9), review), {"log": ["C"]}))["log"]
+            added = sequence(lambda: think("ok"), checkpointer=saver)
+            await run_graph(agent, added, {"log": [await think("B")]}, key=key)
+        return (await run_graph(agent, sequence(lambda: charge(9), review, checkpointer=saver), {"log": ["C"]}))["log"]
 
     async def scenario(_cluster, client):
         async with client.worker(inserting):
@@ -336,7 +339,7 @@ def test_a_new_agent_does_not_continue_the_thread_of_a_deleted_one():
             await run.retry()
             assert await run.result() == [2]
 
-    deploy(sequence(lambda: charge(9)))
+    deploy(sequence(lambda: charge(9)), config=thread("ann"))
     simulate(scenario)
 
 

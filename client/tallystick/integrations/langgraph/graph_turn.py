@@ -7,6 +7,7 @@ interrupted, and the questions are asked between those steps. The turn's checkpo
 from __future__ import annotations
 
 import asyncio
+import enum
 import itertools
 import math
 from collections import Counter
@@ -52,6 +53,7 @@ from tallystick.integrations.langgraph.graph_checks import (
     is_in_guardrail,
 )
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
+from tallystick.integrations.langgraph.graph_memory import has_memory, warn_if_not_reset, warn_if_shared
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
@@ -128,6 +130,9 @@ async def run_graph(
     next turn removes it from the thread. A reply that is still being streamed is always withdrawn, since the model's
     node may have been about to check it.
 
+    A stream from a server with the protocol of OpenAI or Anthropic has to end with a finish reason or its usage.
+    Otherwise, the model call fails with a `ConnectionError`, and gets another attempt.
+
     A deploy may add `after_model` middleware when a turn's tool calls are already past that point. If
     `HumanInTheLoopMiddleware` would now ask about one of them, the run fails, and a retry makes the call without an
     approval. To find that out, a continued turn may call the middleware's `when` and `description` functions again.
@@ -151,10 +156,11 @@ async def run_graph(
     Args:
         agent: The agent of the workflow.
         graph: It has no checkpointer, or a `TallystickSaver`.
-        input, config, context: As for `graph.ainvoke`. The default `thread_id` is the agent's name. As the subagent
-            of another framework, the graph gets a new thread below that name for each call, with or without a key.
+        input, config, context: As for `graph.ainvoke`. The default `thread_id` is the agent's name if the graph has
+            `messages` or a checkpointer. Any other graph gets a new thread below that name for each call, and so does
+            the subagent of another framework.
         key: Identifies the turn, so that a deploy may reword its input. Calls in several tasks each need one. With a
-            key, the default `thread_id` is `AGENT/KEY`.
+            key, the default `thread_id` is `AGENT/KEY` in place of the agent's name.
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
             Its `limit` counts only the calls of LangChain's models. A node that calls a provider's SDK has to do so
             in a step with the same limit.
@@ -166,7 +172,8 @@ async def run_graph(
 
     Raises:
         Conflict: Another turn has continued the thread since this one began, or a deleted agent has left it.
-        Invalid: The caller is no async workflow, or the graph has breakpoints or another kind of checkpointer.
+        Invalid: The caller is no async workflow, the graph has breakpoints or another kind of checkpointer, or the
+            default thread is that of another agent.
         NotFound: A replay needs the turn's last checkpoint, which has been removed.
         QuotaExceeded: A node, a tool or all models together have used their ten reports since the budget ran out.
     """
@@ -204,8 +211,23 @@ async def run_graph(
         own = {name: value for name, value in settings.items() if not name.startswith(("__", "checkpoint_"))}
         loop.check_order([thread_id, graph.get_name(), sorted(graph.nodes), outline(context), outline(own)])
         has_own_thread = chosen is None and (loop.is_subagent or key is not None)
-        turn = _Turn(scope, loop, graph, saver, options, config, context, has_own_thread=has_own_thread)
+        if chosen is not None:
+            thread = _Thread.CHOSEN
+        elif loop.is_subagent or not has_memory(graph):
+            thread = _Thread.NEW
+        else:
+            thread = _Thread.DEFAULT
+            warn_if_shared(scope, thread_id, graph)
+        turn = _Turn(scope, loop, graph, saver, options, config, context, thread=thread, has_own_thread=has_own_thread)
         return await turn.run(thread_id, input, background={"conversation": thread_id, "config": outline(own)})
+
+
+class _Thread(enum.Enum):
+    """Which thread a turn has."""
+
+    CHOSEN = enum.auto()
+    DEFAULT = enum.auto()
+    NEW = enum.auto()
 
 
 class _Asked(TypedDict):
@@ -236,8 +258,10 @@ class _Turn:
         config: RunnableConfig,
         context: object,
         *,
+        thread: _Thread,
         has_own_thread: bool,
     ) -> None:
+        self._thread = thread
         self._has_own_thread = has_own_thread
         """Its thread is that of a subagent or of a key, so other turns won't know of its tool calls."""
         self._scope, self._loop, self._options, self._config, self._context = scope, loop, options, config, context
@@ -281,12 +305,14 @@ class _Turn:
     def _unsaved(self) -> UnsavedTurn:
         return UnsavedTurn(self._scope.run.replay.notes, self._name)
 
-    async def _begin(self, thread_id: str) -> list[object]:
+    async def _begin(self, thread_id: str, given: object) -> list[object]:
         run, home = self._scope.run, [self._scope.identity, self._loop.id]
-        if self._has_own_thread and self._loop.is_subagent:
+        if self._thread is _Thread.NEW:
             thread_id = f"{cast('Agent', run.given_agent).name}/{digest_of([run.effect_seed, run.name, *home])}"
         newest = await self._saver.aget_tuple({"configurable": {"thread_id": thread_id}})
         owner = await self._owner_of(thread_id, newest.metadata if newest else {})
+        if newest and self._thread is _Thread.DEFAULT:
+            warn_if_not_reset(self._scope, self._graph, given, newest.checkpoint["channel_values"])
         start = newest.checkpoint["id"] if newest else ""
         return [thread_id, start, owner, self._graph.get_name(), self._shape, home]
 
@@ -296,7 +322,7 @@ class _Turn:
             await self._continues(stored)
             if self._loop.given and stored[0] == thread_id:
                 self._loop.given.caveat = _ENDS_STORED_TURN
-        begin, call = partial(self._begin, thread_id), partial(self._loop.call, background=background)
+        begin, call = partial(self._begin, thread_id, given), partial(self._loop.call, background=background)
         begun = await call("graph.begin", 0, begin, ONE_ATTEMPT, may_suspend=True, is_effect=True)
         if not await self._continues(begun):  # `keep` has just given it the turn of another key.
             return await self.run(thread_id, given, background)
@@ -443,6 +469,11 @@ class _Turn:
             owner = str(await run.replay.log.step(once_name("langgraph.owner", ()), new, repeats=True))
         if (last := str(metadata.get(_OWNER))) != owner and last.startswith(f"{agent.name} "):
             raise Conflict(f"a deleted agent has left thread {thread_id!r}. Call the saver's delete_thread, then retry")
+        if self._thread is _Thread.DEFAULT and (other := last.rpartition(" ")[0]) not in ("", agent.name):
+            raise Invalid(
+                f"the default thread {thread_id!r} has the conversation of the agent {other!r}, because a key is equal "
+                "to the last part of an agent's name. Change one of them, or pass a thread_id"
+            )
         if last != owner:
             parts = parts_of(self._saver)
             mark = owner_mark(parts.names.thread(thread_id), agent.name)
