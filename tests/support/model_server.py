@@ -2,7 +2,8 @@
 
 The last message of a request says how it is answered. A number is refused with that status. The first request with
 "busy" gets a 429, the first with "cut" loses its connection in the stream, and the first with "overloaded" gets an
-error event there. Everything else is answered with `WORDS`.
+error event there. The first stream for "short" is closed in good order before its end. Everything else is answered with
+`WORDS`.
 """
 
 import json
@@ -22,6 +23,8 @@ def _openai():
     usage["prompt_tokens_details"] = {"cached_tokens": 8, "audio_tokens": 0}
     choice = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "".join(WORDS)}}
     events = [{**head, "choices": [{"index": 0, "delta": {"content": word}}]} for word in (None, *WORDS)]
+    events[0]["choices"][0]["delta"]["role"] = "assistant"
+    events.append({**head, "choices": [{"index": 0, "delta": {}, "finish_reason": "stop"}]})
     events.append({**head, "choices": [], "usage": usage})
     whole = {**head, "object": "chat.completion", "choices": [choice], "usage": usage}
     return whole, events, {"error": {"type": "server_error", "message": "Overloaded"}}
@@ -46,13 +49,17 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self):
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         prompt = request["messages"][-1]["content"]
+        prompt = prompt if isinstance(prompt, str) else prompt[0]["text"]
         self.server.times[prompt].append(time.monotonic())
         fault = prompt if len(self.server.times[prompt]) == 1 else ""
-        whole, events, overloaded = _anthropic() if self.path.endswith("/messages") else _openai()
+        is_anthropic = "/messages" in self.path
+        whole, events, overloaded = _anthropic() if is_anthropic else _openai()
         if prompt.isdigit() or fault == "busy":
             self._send(int(prompt) if prompt.isdigit() else 429, json.dumps({"error": {"message": "Refused"}}))
         elif request.get("stream"):
-            events = {"cut": events[:3], "overloaded": [*events[:3], overloaded]}.get(fault, events)
+            first_word = events[: 3 if is_anthropic else 2]
+            broken = {"cut": events[:3], "short": first_word, "overloaded": [*events[:3], overloaded]}
+            events = broken.get(fault, events)
             lines = [f"event: {e.get('type')}\n" * ("type" in e) + f"data: {json.dumps(e)}\n\n" for e in events]
             self._send(200, "".join(lines), "text/event-stream", missing_bytes=fault == "cut")
         else:

@@ -40,11 +40,11 @@ async def test_every_example_runs(server, page, tmp_path):
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("file", "name"), [("with_openai.py", "turn"), ("with_anthropic.py", "answer")])
 async def test_a_reply_is_streamed_and_only_transient_errors_are_retried(server, tmp_path, caplog, file, name):
-    program, requests = load(file, tmp_path), {"Hi": 1, "busy": 2, "cut": 2, "overloaded": 2, "400": 1}
+    program, requests = load(file, tmp_path), {"Hi": 1, "busy": 2, "cut": 2, "short": 2, "overloaded": 2, "400": 1}
     async with program["model"], tallystick.connect(tmp_path / "agents") as client, client.worker(program[name]):
         runs = {prompt: await client.agent(prompt).start(name, prompt) for prompt in requests}
         *replies, refused = await asyncio.gather(*(run.result() for run in runs.values()), return_exceptions=True)
-        assert replies == ["".join(WORDS)] * 4
+        assert replies == ["".join(WORDS)] * 5
         assert [event.value async for event in runs["cut"].output()][-4:] == [None, *WORDS, "done"]
         assert (await runs["busy"].info()).usage == USAGE[name]
     assert isinstance(refused, program["openai"].BadRequestError) if name == "turn" else "has refused" in refused

@@ -63,6 +63,14 @@ class PartialUsage:
         return True
 
 
+def unfinished_stream(model: str, option: str) -> ConnectionError:
+    """Return the error for a stream that was closed in good order before its end, as a gateway may do."""
+    return ConnectionError(
+        f"the stream of the model {model!r} has ended without a finish reason or usage, so its reply may be cut off. "
+        f"If its server never sends them, pass {option}"
+    )
+
+
 def note_open_call(scope: Scope, model: str, options: LoopOptions) -> None:
     """Under a budget, note the begin of a model call that is no step. If it has that note, an attempt was lost."""
     if scope.run.replay.notes.get(BEGUN, _open_key(scope)):

@@ -21,7 +21,7 @@ from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import ToolMessage
-from langchain_core.outputs import LLMResult
+from langchain_core.outputs import Generation, LLMResult
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
 from langgraph.checkpoint.base import Checkpoint, CheckpointTuple, copy_checkpoint
@@ -33,17 +33,24 @@ from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.errors import Invalid, QuotaExceeded, Refused, TallystickError
 from tallystick.integrations._loops.agent_context import outline
-from tallystick.integrations._loops.cut_calls import PartialUsage, note_ended_call, note_open_call, write_notes_soon
+from tallystick.integrations._loops.cut_calls import (
+    PartialUsage,
+    note_ended_call,
+    note_open_call,
+    unfinished_stream,
+    write_notes_soon,
+)
 from tallystick.integrations._loops.errors import ends_turn, is_cancelled, refusal_in
 from tallystick.integrations._loops.late_results import keep_worker, warn_of_late_end
 from tallystick.integrations._loops.missed_answers import MissedAnswers, lost_answer_error
 from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.options import LoopOptions
-from tallystick.integrations._loops.uncounted_calls import watching_calls
+from tallystick.integrations._loops.uncounted_calls import has_model_budget, watching_calls
 from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
+from tallystick.integrations.langgraph.graph_pools import watching_threads
 from tallystick.integrations.langgraph.graph_settling import Settling
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
@@ -78,6 +85,8 @@ _NO_RETRY: Final = (
     "Its parallel tasks have taken the edges of two graphs, so a retry could run the nodes after them twice. Check "
     f"which effects have happened, and {SEND_AGAIN}"
 )
+_END_FIELDS: Final = {"openai": ("finish_reason", "status"), "anthropic": ("stop_reason",)}
+"""For each provider, the metadata that only the end of a stream supplies."""
 _NS: Final = "langgraph_checkpoint_ns"
 _TASK_IDS: Final = re.compile(r":[^|]*")
 _LAST_INPUT: Final[ContextVar[tuple[UUID, object] | None]] = ContextVar("tallystick_graph_input", default=None)
@@ -248,10 +257,12 @@ class GraphTasks(BaseCallbackHandler):
         await self.answers.load()
         _RUNNING.set(self)
         _FAILING.set(self._failing)
+        scope, has_limit = self._root.scope, bool(self._options.model.limit)
+        threads = watching_threads() if has_limit or has_model_budget(scope) else nullcontext()
         try:
             with CURRENT.narrowed_by(self._scope_of_code), self.permits.running() if self.permits else nullcontext():
                 async with self._limit:
-                    with watching_calls(self._root.scope, "a graph", has_limit=bool(self._options.model.limit)):
+                    with watching_calls(scope, "a graph", has_limit=has_limit), threads:
                         yield
         except asyncio.CancelledError:
             self._was_cut = not self._execution.suspension.over.done()
@@ -470,7 +481,11 @@ class GraphTasks(BaseCallbackHandler):
 
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
         if (part := self._open.get(run_id)) and any(response.generations):
-            reply, part.used = response.generations[0][0], None
+            reply = response.generations[0][0]
+            if part.used and part.used.has_streamed and _lacks_end(reply):
+                self._end(run_id, error := unfinished_stream(part.model, "disable_streaming=True to the model"))
+                raise error
+            part.used = None
             if not part.has_tokens:
                 self.on_llm_new_token(reply.text, run_id=run_id)
             if part.has_tokens:
@@ -847,6 +862,14 @@ def check_subgraph(ns: str, found: CheckpointTuple | None) -> None:
     if (tasks := _RUNNING.get()) and (start := _LAST_INPUT.get()):
         _LAST_INPUT.set(None)
         tasks.check_input(ns, found, *start)
+
+
+def _lacks_end(reply: Generation) -> bool:
+    """Some compatible servers send no finish reason, so the usage, which comes last, counts as an end too."""
+    message = getattr(reply, "message", None)
+    metadata = {**(reply.generation_info or {}), **getattr(message, "response_metadata", {})}
+    fields, used = _END_FIELDS.get(metadata.get("model_provider", "")), getattr(message, "usage_metadata", None) or {}
+    return fields is not None and not (any(map(metadata.get, fields)) or used.get("output_tokens"))
 
 
 def _argument(value: object) -> object:

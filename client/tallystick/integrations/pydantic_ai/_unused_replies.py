@@ -7,12 +7,13 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
-from pydantic_ai.messages import ModelRequestAttempt
+from pydantic_ai.exceptions import ModelAPIError
+from pydantic_ai.messages import ModelRequestAttempt, ModelResponse
 from pydantic_ai.models import Model, StreamedResponse
 from pydantic_ai.models.wrapper import WrapperModel
 
 from tallystick._util.context_variables import setting
-from tallystick.integrations._loops.cut_calls import PartialUsage
+from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
 from tallystick.integrations._loops.options import LoopOptions
 
 _USED: Final[ContextVar[PartialUsage | None]] = ContextVar("tallystick_pydantic_ai_stream", default=None)
@@ -23,6 +24,15 @@ def counted_if_cut(model: str, options: LoopOptions) -> Iterator[None]:
     """Count the model call in the block if it is cut off."""
     with setting(_USED, used := PartialUsage(model)), used.counted_if_cut(options):
         yield
+
+
+def check_finished(reply: ModelResponse) -> None:
+    """Refuse a provider's stream without an end. Pydantic AI would take its fragment for the whole reply."""
+    # Some compatible servers send no finish reason, so the usage, which comes last, counts as an end too.
+    has_end = "finish_reason" in (reply.provider_details or {}) or reply.usage.output_tokens
+    if reply.state == "incomplete" or (reply.provider_url and not has_end):
+        cause = unfinished_stream(reply.model_name or "", "stream=False to TallystickDurability")
+        raise ModelAPIError(reply.model_name or "", str(cause)) from cause
 
 
 def count_rejected(attempts: Iterable[ModelRequestAttempt], options: LoopOptions) -> None:
