@@ -204,11 +204,14 @@ class GraphTasks(BaseCallbackHandler):
         timed_out: set[tuple[str, int]],
         on_finished: Callable[[str, str], Coroutine[Any, Any, None]],
         *,
+        on_key: Callable[[str, str], Invalid | None],
         on_tool: Callable[[str], None] | None,
         is_subagent: bool,
     ) -> None:
         self._on_finished = on_finished
         """Gets the ids of the task and the call, if a tool finishes on its thread after the run's cancel or end."""
+        self._on_key = on_key
+        """Gets the labels of a part and of its call that takes an effect key, and may refuse that."""
         self._on_tool = on_tool
         """Gets the label of each tool that starts, unless it belongs to a subgraph."""
         self._subgraphs: dict[object, str] = {}
@@ -369,7 +372,10 @@ class GraphTasks(BaseCallbackHandler):
             raise action.handling
         task = self._parts.get(part.ns, part)
         task.refusal = task.refusal or self.answers.check_call(part.scope, part.label, action, part.task)
-        if action.uses_key and action.scope is part.scope and not (part.has_used_key or task.refusal):
+        uses_key = action.uses_key and action.scope is part.scope
+        if uses_key and action.name.startswith(self._run.name):  # With `once_per`, the key is the same in each turn.
+            task.refusal = task.refusal or self._on_key(part.label, action.label)
+        if uses_key and not (part.has_used_key or task.refusal):
             part.has_used_key = True
             task.refusal = check_first_key(part.scope, part.label, is_own=action.name == part.scope.inside)
         if task.refusal:

@@ -13,9 +13,10 @@ import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, TypeAlias, TypedDict, cast
+from weakref import WeakKeyDictionary
 
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
@@ -54,6 +55,7 @@ from tallystick.integrations.langgraph.graph_checks import (
 )
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
 from tallystick.integrations.langgraph.graph_memory import has_memory, warn_if_not_reset, warn_if_shared
+from tallystick.integrations.langgraph.graph_reruns import Reruns
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
@@ -129,6 +131,9 @@ async def run_graph(
     If a turn is cut off, a reply that `after_model` or `after_agent` middleware has yet to pass is withdrawn, and the
     next turn removes it from the thread. A reply that is still being streamed is always withdrawn, since the model's
     node may have been about to check it.
+
+    If you catch the graph's error and call `run_graph` again with the same input, the new turn has new effect keys. So
+    in a strict run, a task or tool that had taken a key in the failed turn raises `Invalid`. Other runs get a warning.
 
     A stream from a server with the protocol of OpenAI or Anthropic has to end with a finish reason or its usage.
     Otherwise, the model call fails with a `ConnectionError`, and gets another attempt.
@@ -230,6 +235,17 @@ class _Thread(enum.Enum):
     NEW = enum.auto()
 
 
+@dataclass
+class _Owner:
+    """The id with which an agent marks its threads, once an execution has read it."""
+
+    id: str = ""
+    reading: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+_OWNERS: Final[WeakKeyDictionary[object, _Owner]] = WeakKeyDictionary()
+
+
 class _Asked(TypedDict):
     """An interrupt as it is stored. Ids can repeat, so `key` adds the `count` of its task's answers and a digest."""
 
@@ -248,6 +264,8 @@ _Answer: TypeAlias = tuple[_Asked, object]
 
 
 class _Turn:
+    _reruns: Reruns
+
     def __init__(
         self,
         scope: Scope,
@@ -338,9 +356,15 @@ class _Turn:
                 if await self._has_begun():
                     config = merge_configs(self._graph.config, self._config, self._at())
                     await check_approvals(self._graph, self._stored_shape, config, self._context)
+        request = digest_of([cast("list[JSON]", self._loop.id)[1], self._loop.input_digest])
+        self._reruns = Reruns(self._scope, self._name, request)
         try:
             return await self._run_to_end(given)
+        except Exception:
+            self._reruns.note_failure()
+            raise
         except asyncio.CancelledError:
+            self._reruns.note_failure()
             suspension = self._execution.suspension
             if not (suspension.over.done() or REFUSE_WRITE.get() or self._loop.is_subagent):
                 with suspension.calling(self._scope), self._scope.order.looking(), outside_runs():
@@ -465,8 +489,11 @@ class _Turn:
         if agent.branch != MAIN or not f"{thread_id}/".startswith(f"{agent.name}/"):
             return ""
         new = returning(f"{agent.name} {self._execution.store.calls.runtime.rng.getrandbits(64):x}")
-        with outside_runs():
-            owner = str(await run.replay.log.step(once_name("langgraph.owner", ()), new, repeats=True))
+        known = _OWNERS.setdefault(run, _Owner())
+        async with known.reading:  # Otherwise, hundreds of parallel turns would queue for that step.
+            with outside_runs():
+                step = partial(run.replay.log.step, once_name("langgraph.owner", ()), new, repeats=True)
+                owner = known.id = known.id or str(await step())
         if (last := str(metadata.get(_OWNER))) != owner and last.startswith(f"{agent.name} "):
             raise Conflict(f"a deleted agent has left thread {thread_id!r}. Call the saver's delete_thread, then retry")
         if self._thread is _Thread.DEFAULT and (other := last.rpartition(" ")[0]) not in ("", agent.name):
@@ -522,6 +549,7 @@ class _Turn:
                 self._options,
                 timed_out,
                 self._note_finished,
+                on_key=self._reruns.check_key,
                 on_tool=on_tool,
                 is_subagent=self._loop.is_subagent,
             )

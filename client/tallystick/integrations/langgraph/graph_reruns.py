@@ -1,0 +1,53 @@
+"""Keep a graph that the code runs again after an error from repeating an effect with another key."""
+
+from __future__ import annotations
+
+from typing import Final, cast
+from weakref import WeakKeyDictionary
+
+from tallystick._model.digests import digest_of
+from tallystick.errors import Invalid
+from tallystick.runs.notes import BEGUN
+from tallystick.runs.scope import Scope
+from tallystick.workflows.execution import Execution
+
+_FAILED: Final[WeakKeyDictionary[Scope, dict[str, list[str]]]] = WeakKeyDictionary()
+"""By their key and input, the names of the turns that have failed in a scope. A replay fails them again."""
+
+
+class Reruns:
+    """The effects of one turn, and of the failed ones before it that had the same key and input."""
+
+    def __init__(self, scope: Scope, turn: str, request: str) -> None:
+        self._scope, self._turn, self._request = scope, turn, request
+        self._earlier = [*_FAILED.get(scope, {}).get(request, ())]
+
+    def note_failure(self) -> None:
+        """Record that this turn has ended with an error, or was cut off."""
+        _FAILED.setdefault(self._scope, {}).setdefault(self._request, []).append(self._turn)
+
+    def check_key(self, part: str, call: str) -> Invalid | None:
+        """Note that a task or tool uses an effect key in a call, or return a strict run's error. Any thread may ask."""
+        run, execution = self._scope.run, cast("Execution", self._scope.run.execution)
+        notes = run.replay.notes
+
+        def note(key: str, **value: object) -> None:
+            run.loop.call_soon_threadsafe(lambda: notes.get(BEGUN, key) or notes.add(BEGUN, key, value))
+
+        if first := next((each for each in self._earlier if notes.get(BEGUN, _used(each, part, call))), None):
+            problem = (
+                f"{part} has taken an effect_key in a failed turn with the same input, and would get another one now, "
+                "so its effect could happen twice. Let the graph retry by itself, with attempts in model_calls or "
+                "tool_calls, or give the effect a step with once_per"
+            )
+            refused = notes.get(BEGUN, refusal := digest_of(["refused rerun", first, part, call]))
+            if execution.is_strict and (refused is None or refused.value["retries"] == execution.retries):
+                note(refusal, retries=execution.retries)
+                return Invalid(f"{problem}. A retry of this run may repeat the effect", metadata={"loop": ""})
+            run.warn(problem)
+        note(_used(self._turn, part, call))
+        return None
+
+
+def _used(turn: str, part: str, call: str) -> str:
+    return digest_of(["used key", turn, part, call])
