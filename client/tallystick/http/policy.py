@@ -42,7 +42,8 @@ class Policy:
         cancel: The workflows whose runs she may cancel or interrupt.
         answer: Gets the request and a `Question` of one of her agents, and returns True if she may see and answer it.
             It may be `async`. She never gets a question that Tallystick itself asks. She can approve or reject a
-            framework's tool call, but can't edit it or write its result. Her answer must have the question's `tag`.
+            framework's tool call, but can't edit it or write its result. LangChain quotes her reason for a rejection
+            to the model. Her answer must have the question's `tag`.
         send: Whether she may add messages to the inboxes of her agents.
         max_open_runs: While her agents have this many unfinished runs of the workflows in `start`, a further one is
             refused with 429. Each server process admits her starts one at a time, so N processes can exceed the limit

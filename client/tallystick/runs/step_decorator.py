@@ -101,6 +101,11 @@ def step(
 
     If you forget to `await` an async step, the call counts as true in an `if`. A type checker finds that mistake.
 
+    Python's typing can't add a named parameter to a signature or remove one. So a checker sees only the first two
+    positional arguments of a step that has `effect_key` or `state` after them, and likewise of `schedule` and of
+    `start` with options. It doesn't check the arguments of a step that is a method, or those of `run` with options. If
+    it asks you to pass `effect_key` or `state`, make that the last of at most six parameters, or give it a default.
+
     Args:
         name: A permanent name for the step, so that it still finds its results after you rename the function.
         once_per: The parameters that identify an effect which must happen only once in the agent's life, across all of
