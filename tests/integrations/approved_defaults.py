@@ -54,7 +54,7 @@ class ApprovedDefaults:
         assert list(world.bank.values()) == [9, 9, *paid]
         assert PROGRAM["question"]["arguments"] == {"amount": 5, **shown}
         assert ("booked" in told, set(world.begun.values())) == (bool(paid), {1})
-        has_changed = bool(shown) and len(versions) == 2
+        has_changed = len(versions) == 2
         assert ["'fee'" in each for each in PROGRAM["warnings"]] == [True] * has_changed
 
     def test_a_default_that_differs_in_each_process_needs_only_one_answer(self):

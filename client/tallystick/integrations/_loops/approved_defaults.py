@@ -65,12 +65,19 @@ class ApprovedCall:
         """Describe changed defaults and new fields. With `is_restored`, the tool gets the result of `restored`."""
         schema = json.loads(schema_text(self.present))  # A part that it uses twice counts twice, as in the stored one.
         restored, present = self._restorable() if is_restored else {}, _omitted_fields(self.arguments, schema)
+        known = _omitted_fields(self.arguments, self.earlier)
         texts = {
             f"the default of {_name(path)!r} in tool/{self.tool} has changed since its approval was asked for. "
             + (_PASSED if path in restored else _NOT_PASSED)
-            for path, field in _omitted_fields(self.arguments, self.earlier).items()
+            for path, field in known.items()
             if _defaults_within(field, self.earlier) - _defaults_within(present.get(path), schema)
         }
+        texts.update(
+            f"tool/{self.tool} has got the parameter {_name(path)!r} since its approval was asked for. The call uses "
+            "its default, which the question didn't show, so check its effect"
+            for path, value in defaults_of(self.arguments, schema).items()
+            if value is not None and path not in known and "properties" in self.earlier
+        )
         arguments = with_defaults(self.arguments, restored)
         texts.update(
             f"tool/{self.tool} requires {_name(path)!r} now, so check whether it has rejected the approved call"
