@@ -100,6 +100,23 @@ def test_two_graphs_of_one_run_share_the_default_thread_only_with_a_warning(opti
     assert ["continues the thread of another graph" in each for each in PROGRAM["warnings"]] == [True] * warnings
 
 
+def test_the_graph_of_another_run_gives_that_warning_too():
+    @tallystick.workflow(strict=True)
+    async def job(agent, name):
+        await run_graph(agent, chat(name), {"messages": [("user", name)]})
+
+    async def warnings_of(run):
+        await run.result()
+        return len((await run.info()).warnings)
+
+    async def scenario(_cluster, client):
+        async with client.worker(job):
+            names = ["payroll", "payroll", "newsletter"]
+            return [await warnings_of(await client.agent("jobs").start(job, name)) for name in names]
+
+    assert simulate(scenario) == [0, 0, 1]
+
+
 @pytest.mark.parametrize("is_child_first", [False, True])
 def test_a_key_and_a_child_of_the_same_name_do_not_share_a_thread(is_child_first):
     @tallystick.workflow(strict=True)

@@ -24,10 +24,15 @@ def warn_if_shared(scope: Scope, thread_id: str, graph: Pregel[Any, Any, Any, An
     """Warn if the run has used this default thread for another graph."""
     own = graph.get_name(), sorted(graph.nodes)
     if (first := _GRAPHS.setdefault(scope.run, {}).setdefault(thread_id, own)) != own:
-        scope.run.warn(
-            f"the graph {own[0]!r} continues the thread of another graph ({first[0]!r}), and gets its messages. Give "
-            "each call of run_graph its own key, or pass a thread_id if the graphs should share a conversation"
-        )
+        warn_of_other_graph(scope, own[0], first[0])
+
+
+def warn_of_other_graph(scope: Scope, name: str, other: str) -> None:
+    """Warn that a graph continues a default thread in which another one has had a turn."""
+    scope.run.warn(
+        f"the graph {name!r} continues the thread of another graph ({other!r}), and gets its messages. Unless it was "
+        "only renamed, give each graph its own key, or pass a thread_id if they should share a conversation"
+    )
 
 
 def warn_if_not_reset(

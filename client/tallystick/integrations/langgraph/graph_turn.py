@@ -54,7 +54,12 @@ from tallystick.integrations.langgraph.graph_checks import (
     is_in_guardrail,
 )
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
-from tallystick.integrations.langgraph.graph_memory import has_memory, warn_if_not_reset, warn_if_shared
+from tallystick.integrations.langgraph.graph_memory import (
+    has_memory,
+    warn_if_not_reset,
+    warn_if_shared,
+    warn_of_other_graph,
+)
 from tallystick.integrations.langgraph.graph_reruns import Reruns
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
 from tallystick.integrations.langgraph.graph_shape import (
@@ -93,6 +98,7 @@ from tallystick.workflows.execution import Execution, execution_of
 
 _TURN: Final = "tallystick_turn"
 _OWNER: Final = "tallystick_owner"
+_GRAPH: Final = "tallystick_graph"
 _ENDS_STORED_TURN: Final = (
     ". If the stored turn is unfinished and has the same thread, it can't continue after that, so give an inserted "
     "graph a key instead"
@@ -328,11 +334,14 @@ class _Turn:
         if self._thread is _Thread.NEW:
             thread_id = f"{cast('Agent', run.given_agent).name}/{digest_of([run.effect_seed, run.name, *home])}"
         newest = await self._saver.aget_tuple({"configurable": {"thread_id": thread_id}})
-        owner = await self._owner_of(thread_id, newest.metadata if newest else {})
+        metadata: Mapping[str, object] = newest.metadata if newest else {}
+        owner, name = await self._owner_of(thread_id, metadata), self._graph.get_name()
         if newest and self._thread is _Thread.DEFAULT:
             warn_if_not_reset(self._scope, self._graph, given, newest.checkpoint["channel_values"])
+            if (last := metadata.get(_GRAPH, name)) != name:
+                warn_of_other_graph(self._scope, name, str(last))
         start = newest.checkpoint["id"] if newest else ""
-        return [thread_id, start, owner, self._graph.get_name(), self._shape, home]
+        return [thread_id, start, owner, name, self._shape, home]
 
     async def run(self, thread_id: str, given: object, background: Mapping[str, object]) -> Any:
         await self._loop.find_turn("graph.begin", 0)
@@ -674,7 +683,7 @@ class _Turn:
 
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
         self._raised, self._origins, self._tasks = {}, {}, tasks
-        own: RunnableConfig = {"metadata": {_TURN: self._name, _OWNER: self._owner}}
+        own: RunnableConfig = {"metadata": {_TURN: self._name, _OWNER: self._owner, _GRAPH: self._graph.get_name()}}
         config = merge_configs(
             self._config, self._at(), own, {"callbacks": [tasks.settling, tasks, HoldingStarts(tasks), self._defaults]}
         )
