@@ -1,8 +1,8 @@
-"""Checks a budget before it is sent to the nodes, which enforce it."""
+"""Checks a budget before it is sent to the nodes, which enforce it, and words the warnings about what it misses."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from tallystick._model.json import dumps
@@ -32,6 +32,18 @@ def budget_warnings(run: workflow_pb2.RunInfo) -> list[str]:
         f"run {run.id} of agent {run.agent} has a budget for {name!r}, but ended without reporting that figure. "
         "If the run has spent anything, pass the figure to tallystick.usage, or correct its name"
         for name in run.unreported
+    ]
+
+
+def uncounted_warnings(step: str, reported: Collection[str], budgeted: Iterable[str]) -> list[str]:
+    """Return a warning for each budget of dollars or tokens that has missed the model calls of a step."""
+    if not any(name.endswith("tokens") for name in reported):
+        return []
+    return [
+        f"step {step} has reported tokens but no {name!r}, so the budget for that figure hasn't counted the step. Pass "
+        "that figure to tallystick.usage too, as 0 if there was none"
+        for name in budgeted
+        if (name == "dollars" or name.endswith("tokens")) and name not in reported
     ]
 
 

@@ -70,6 +70,9 @@ def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None
     stream has reported so far. Many streams report them only at their end, and a run with a budget then gets a warning.
     A call whose worker is killed isn't counted, and gives no warning.
 
+    A budget counts only the figures that it names. If it names `dollars` or tokens, and a step reports other tokens but
+    not that figure, the run gets a warning.
+
     Each run in a chain of successors has the sums of all the runs after it. If you delete an agent in the middle,
     earlier runs that have ended keep their sums, but may miss what is used from then on.
 

@@ -5,12 +5,16 @@ from __future__ import annotations
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
+import orjson
+
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
+from tallystick.runs.identity import function_in
 from tallystick.runs.log import AgentLog
 from tallystick.runs.scope import Scope
 from tallystick.v1.workflow_pb2 import OUTPUT_KIND_RESET, OUTPUT_KIND_VALUE, OutputEvent, OutputKind, RunInfo
+from tallystick.workflows.budgets import uncounted_warnings
 from tallystick.workflows.output import Output
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import steps_name
@@ -36,6 +40,8 @@ class StepOutput:
         self._attempts_with_text: WeakSet[Scope] = WeakSet()
         self._has_figures: WeakKeyDictionary[Scope, bool] = WeakKeyDictionary()
         """For each attempt that has called `usage`, whether it has passed any figure."""
+        self._reported: WeakKeyDictionary[Scope, set[str]] = WeakKeyDictionary()
+        """Under a budget, the figures of each attempt at an outermost step, including those of the calls in it."""
         self._earlier: WeakKeyDictionary[Scope, list[OutputEvent]] = WeakKeyDictionary()
 
     def add(self, scope: Scope, kind: OutputKind.ValueType, text: bytes) -> None:
@@ -59,6 +65,8 @@ class StepOutput:
             self._attempts_with_text.update(scope.chain[1:])
         elif scope.inside:
             self._has_figures[scope] = True
+            if self._stored.budgeted:
+                self._reported.setdefault(scope.chain[1], set()).update(orjson.loads(text))
 
     @property
     def is_over_budget(self) -> bool:
@@ -91,6 +99,9 @@ class StepOutput:
                 "model streams, ask for the counts, as with include_usage. If it was free, report a figure of 0",
                 metadata={"field": "budget"},
             )
+        if reported := self._reported.pop(scope, None):
+            for warning in uncounted_warnings(function_in(scope.inside), reported, self._stored.budgeted):
+                scope.run.replay.notes.warn(warning)
         self._completed.add(scope.inside)
 
     async def flush_all(self) -> None:

@@ -575,3 +575,39 @@ async def test_usage_outside_steps_is_bounded_after_the_budget(cluster, client, 
         with pytest.raises(error, match="ran out"):
             await run.result()
     assert happened.count("late") == min(late_calls, 11)
+
+
+@tallystick.step
+async def model_call(figures):
+    tallystick.usage(figures)
+
+
+@tallystick.step
+async def priced_call():
+    await model_call({"prompt_tokens": 3})
+    tallystick.usage(dollars=0)
+
+
+@tallystick.workflow
+async def mixed_reports(agent, figures):
+    await model_call({"dollars": 1, "output_tokens": 1, "searches": 1})
+    await (model_call(figures) if figures else priced_call())
+
+
+@pytest.mark.parametrize(
+    ("budgeted", "figures", "warns"),
+    [
+        ("dollars", {"completion_tokens": 5}, True),
+        ("output_tokens", {"completion_tokens": 5}, True),
+        ("searches", {"completion_tokens": 5}, False),
+        ("dollars", {"searches": 1}, False),
+        ("dollars", None, False),
+    ],
+)
+@simulated()
+async def test_a_step_whose_tokens_the_budget_misses_gets_a_warning(cluster, client, budgeted, figures, warns):
+    async with client.worker(mixed_reports):
+        run = await client.agent("a").start(mixed_reports.with_options(budget={budgeted: 100}), figures)
+        await run.result()
+    expected = f"model_call has reported tokens but no {budgeted!r}"
+    assert [expected in each for each in (await run.info()).warnings] == [True] * warns
