@@ -6,7 +6,7 @@ import tallystick
 from tests.support.model_server import WORDS, model_server
 
 
-def check_stream_is_repeated(folder, make_turn):
+def check_stream_is_repeated(folder, make_turn, short=("short", "short with usage")):
     """`make_turn(url)` returns a function of an agent and a prompt, which returns the model's reply."""
 
     async def main(url):
@@ -17,8 +17,8 @@ def check_stream_is_repeated(folder, make_turn):
             return await turn(agent, prompt)
 
         async with tallystick.connect(folder / "agents") as client:
-            return [await client.agent(prompt).run(ask, prompt) for prompt in ("Hi", "short")]
+            return [await client.agent(prompt.replace(" ", "-")).run(ask, prompt) for prompt in ("Hi", *short)]
 
     with model_server() as server:
-        assert asyncio.run(main(server.url)) == ["".join(WORDS)] * 2
-        assert {prompt: len(times) for prompt, times in server.times.items()} == {"Hi": 1, "short": 2}
+        assert asyncio.run(main(server.url)) == ["".join(WORDS)] * (1 + len(short))
+        assert {prompt: len(times) for prompt, times in server.times.items()} == {"Hi": 1} | dict.fromkeys(short, 2)

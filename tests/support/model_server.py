@@ -2,8 +2,8 @@
 
 The last message of a request says how it is answered. A number is refused with that status. The first request with
 "busy" gets a 429, the first with "cut" loses its connection in the stream, and the first with "overloaded" gets an
-error event there. The first stream for "short" is closed in good order before its end. Everything else is answered with
-`WORDS`.
+error event there. The first stream for "short" is closed in good order before its end, and so is that for "short with
+usage", whose chunks have the usage so far. Everything else is answered with `WORDS`.
 """
 
 import json
@@ -58,8 +58,9 @@ class _Handler(BaseHTTPRequestHandler):
             self._send(int(prompt) if prompt.isdigit() else 429, json.dumps({"error": {"message": "Refused"}}))
         elif request.get("stream"):
             first_word = events[: 3 if is_anthropic else 2]
+            counted = [{**each, "usage": whole["usage"]} for each in first_word] if not is_anthropic else first_word
             broken = {"cut": events[:3], "short": first_word, "overloaded": [*events[:3], overloaded]}
-            events = broken.get(fault, events)
+            events = counted if fault == "short with usage" else broken.get(fault, events)
             lines = [f"event: {e.get('type')}\n" * ("type" in e) + f"data: {json.dumps(e)}\n\n" for e in events]
             self._send(200, "".join(lines), "text/event-stream", missing_bytes=fault == "cut")
         else:

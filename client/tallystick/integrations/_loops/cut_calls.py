@@ -63,11 +63,11 @@ class PartialUsage:
         return True
 
 
-def unfinished_stream(model: str, option: str) -> ConnectionError:
+def unfinished_stream(model: str, remedy: str, end: str = "a finish reason") -> ConnectionError:
     """Return the error for a stream that was closed in good order before its end, as a gateway may do."""
     return ConnectionError(
-        f"the stream of the model {model!r} has ended without a finish reason or usage, so its reply may be cut off. "
-        f"If its server never sends them, pass {option}"
+        f"the stream of the model {model!r} has ended without {end}, so its reply may be cut off. If its server never "
+        f"sends that, {remedy}"
     )
 
 

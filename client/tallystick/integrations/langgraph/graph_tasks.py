@@ -489,7 +489,7 @@ class GraphTasks(BaseCallbackHandler):
         if (part := self._open.get(run_id)) and any(response.generations):
             reply = response.generations[0][0]
             if part.used and part.used.has_streamed and _lacks_end(reply):
-                self._end(run_id, error := unfinished_stream(part.model, "disable_streaming=True to the model"))
+                self._end(run_id, error := unfinished_stream(part.model, "pass disable_streaming=True to the model"))
                 raise error
             part.used = None
             if not part.has_tokens:
@@ -871,11 +871,10 @@ def check_subgraph(ns: str, found: CheckpointTuple | None) -> None:
 
 
 def _lacks_end(reply: Generation) -> bool:
-    """Some compatible servers send no finish reason, so the usage, which comes last, counts as an end too."""
-    message = getattr(reply, "message", None)
-    metadata = {**(reply.generation_info or {}), **getattr(message, "response_metadata", {})}
-    fields, used = _END_FIELDS.get(metadata.get("model_provider", "")), getattr(message, "usage_metadata", None) or {}
-    return fields is not None and not (any(map(metadata.get, fields)) or used.get("output_tokens"))
+    """Usage is no sign of the end, since some servers send it with every chunk."""
+    metadata = {**(reply.generation_info or {}), **getattr(getattr(reply, "message", None), "response_metadata", {})}
+    fields = _END_FIELDS.get(metadata.get("model_provider", ""))
+    return fields is not None and not any(map(metadata.get, fields))
 
 
 def _argument(value: object) -> object:

@@ -141,7 +141,7 @@ async def run_graph(
     If you catch the graph's error and call `run_graph` again with the same input, the new turn has new effect keys. So
     in a strict run, a task or tool that had taken a key in the failed turn raises `Invalid`. Other runs get a warning.
 
-    A stream from a server with the protocol of OpenAI or Anthropic has to end with a finish reason or its usage.
+    A stream from a server with the protocol of OpenAI or Anthropic has to end with a finish reason.
     Otherwise, the model call fails with a `ConnectionError`, and gets another attempt.
 
     A deploy may add `after_model` middleware when a turn's tool calls are already past that point. If

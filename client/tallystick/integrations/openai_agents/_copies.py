@@ -31,7 +31,7 @@ from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.agent_context import check_skipped, checked_callback
-from tallystick.integrations._loops.cut_calls import PartialUsage
+from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.errors import refusal_in, unsupported
 from tallystick.integrations._loops.loop import NO_RESULT, REFUSED, UNRELEASED, Loop
@@ -50,6 +50,10 @@ T = TypeVar("T")
 _ORIGINAL: Final = "tallystick_original"
 _LOCAL_TOOLS: Final = (agents.ComputerTool, agents.CustomTool, agents.ApplyPatchTool)
 _CONTENT: Final = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
+_UNCHECKED_STREAM: Final = (
+    "a model's stream had no usage, so Tallystick couldn't check that its reply is complete. Give the agent "
+    "ModelSettings(include_usage=True), or use run_agent"
+)
 _REPLY_FIELDS: Final = ("request_id", "raw_usage", "end_turn", "checkpoint_reason")
 
 
@@ -223,6 +227,12 @@ class DurableCopies:
                     response = event.response
             if response is None:
                 raise agents.ModelBehaviorError(f"the model's stream ended with {kind}, and has no complete response")
+            settings = args[2] if len(args) > 2 else kwargs["model_settings"]
+            # The SDK hides a compatible server's finish reason, but the usage comes after that.
+            if isinstance(model, agents.OpenAIChatCompletionsModel) and not response.usage:
+                if settings.include_usage:
+                    raise unfinished_stream(model.model, "leave out include_usage, or use run_agent", "its usage")
+                warn_once(_UNCHECKED_STREAM)
             usage = deserialize_usage({"requests": 1, **(response.usage.model_dump() if response.usage else {})})
             reply = ModelResponse(response.output or items, usage, response.id)
             if hasattr(reply, "end_turn"):  # Newer SDKs let a model go on after a message.

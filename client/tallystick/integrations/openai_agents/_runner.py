@@ -90,6 +90,9 @@ async def run_agent_streamed(
 ) -> RunResultStreaming:
     """Do the same as `run_agent`, but stream the model's tokens to the run's output. Return the finished result.
 
+    The SDK doesn't report whether a compatible server's stream of chat completions was complete. With `include_usage`,
+    a stream without usage gets another attempt. If your server sends usage with every chunk, use `run_agent` instead.
+
     Args:
         on_event: Is called for each event of `stream_events()`, also in a replay. In a run, the only raw event of a
             model call is `response.completed`.

@@ -168,7 +168,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         price: The dollars for a million `input_tokens` and `output_tokens`, as a dict. You can also pass a function
             that gets the model's name and those two counts, and returns the dollars for that call.
         stream: Whether to ask the model for a stream. Without one, each reply reaches the run's output in one piece.
-            A provider's stream that ends without a finish reason or usage counts as a failed attempt.
+            A provider's stream that ends without a finish reason counts as a failed attempt.
         models: Further models that a run may choose, by an id of your choice.
         event_stream_handler: Gets the agent's events within steps, so a replay doesn't repeat them.
         name: The name under which calls are stored; by default, that of the agent.
@@ -475,7 +475,7 @@ class _Step:
                     work = self.operation.handler(params)
                     result = await (_on_thread(work) if is_tool and _is_blocking(params) else work)
                     if isinstance(kind, durable.ModelRequestId) and (own := _RUNNING.get()) and own.streams:
-                        check_finished(getattr(result, "response", result))
+                        check_finished(getattr(result, "response", result), ctx.model)
             except Exception as error:
                 if retry.retry_on is None and durable.is_non_retryable(error):
                     mark_final(error)

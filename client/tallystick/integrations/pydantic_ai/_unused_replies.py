@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
@@ -26,12 +27,17 @@ def counted_if_cut(model: str, options: LoopOptions) -> Iterator[None]:
         yield
 
 
-def check_finished(reply: ModelResponse) -> None:
+def check_finished(reply: ModelResponse, model: object) -> None:
     """Refuse a provider's stream without an end. Pydantic AI would take its fragment for the whole reply."""
-    # Some compatible servers send no finish reason, so the usage, which comes last, counts as an end too.
-    has_end = "finish_reason" in (reply.provider_details or {}) or reply.usage.output_tokens
-    if reply.state == "incomplete" or (reply.provider_url and not has_end):
-        cause = unfinished_stream(reply.model_name or "", "stream=False to TallystickDurability")
+    while isinstance(model, WrapperModel):
+        model = model.wrapped
+    has_end = "finish_reason" in (reply.provider_details or {}) or reply.finish_reason == "content_filter"
+    chat: Any = getattr(sys.modules.get("pydantic_ai.models.openai"), "OpenAIChatModel", ())
+    # That model makes up a finish reason, and some of its servers send usage with every chunk.
+    if not (isinstance(model, chat) and model.system == reply.provider_name):
+        has_end = has_end or not reply.provider_url or bool(reply.finish_reason or reply.usage.output_tokens)
+    if reply.state == "incomplete" or not has_end:
+        cause = unfinished_stream(reply.model_name or "", "pass stream=False to TallystickDurability")
         raise ModelAPIError(reply.model_name or "", str(cause)) from cause
 
 
