@@ -95,7 +95,7 @@ def test_no_default_hides_a_value_that_was_given_under_an_alias():
     assert (call.shown(), call.restored()) == ({"total": 900}, None)
 
 
-@pytest.mark.parametrize(("field", "warns"), [({}, True), ({"default": 1}, False)])
-def test_a_new_required_field_gives_a_warning(field, warns):
+@pytest.mark.parametrize(("field", "text"), [({}, "requires 'tax'"), ({"default": 1}, "has got the parameter 'tax'")])
+def test_a_new_required_field_gives_a_warning(field, text):
     call = ApprovedCall("pay", {}, {"properties": {}}, {"properties": {"tax": field}, "required": ["tax"]})
-    assert ["requires 'tax'" in each for each in call.warnings(is_restored=True)] == [True] * warns
+    assert [text in each for each in call.warnings(is_restored=True)] == [True]
