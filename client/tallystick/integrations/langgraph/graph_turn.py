@@ -7,16 +7,14 @@ interrupted, and the questions are asked between those steps. The turn's checkpo
 from __future__ import annotations
 
 import asyncio
-import enum
 import itertools
 import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeAlias, TypedDict, cast
-from weakref import WeakKeyDictionary
 
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
@@ -28,9 +26,7 @@ from langgraph.types import CachePolicy, Command, Interrupt, StateSnapshot
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._model.log import MAIN
 from tallystick._model.question_names import YES_AND_NO
-from tallystick._model.thread_names import owner_mark
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
@@ -54,12 +50,6 @@ from tallystick.integrations.langgraph.graph_checks import (
     is_in_guardrail,
 )
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
-from tallystick.integrations.langgraph.graph_memory import (
-    has_memory,
-    warn_if_not_reset,
-    warn_if_shared,
-    warn_of_other_graph,
-)
 from tallystick.integrations.langgraph.graph_reruns import Reruns
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
 from tallystick.integrations.langgraph.graph_shape import (
@@ -81,13 +71,12 @@ from tallystick.integrations.langgraph.graph_tasks import (
     check_task_call,
 )
 from tallystick.integrations.langgraph.graph_text import GraphText
+from tallystick.integrations.langgraph.graph_thread import TurnThread
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
 from tallystick.integrations.langgraph.unfinished_turns import FINISHED, with_tool_results
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
-from tallystick.runs.identity import once_name
-from tallystick.runs.log import returning
 from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
@@ -97,8 +86,6 @@ from tallystick.workflows.delays import STORED_PAUSE_S
 from tallystick.workflows.execution import Execution, execution_of
 
 _TURN: Final = "tallystick_turn"
-_OWNER: Final = "tallystick_owner"
-_GRAPH: Final = "tallystick_graph"
 _ENDS_STORED_TURN: Final = (
     ". If the stored turn is unfinished and has the same thread, it can't continue after that, so give an inserted "
     "graph a key instead"
@@ -209,9 +196,6 @@ async def run_graph(
     if not isinstance(saver, TallystickSaver):
         raise Invalid("compile the graph for run_graph without a checkpointer, or with a TallystickSaver")
     settings = merge_configs(graph.config, config).get("configurable", {})
-    chosen = settings.get("thread_id")
-    default = agent.name if key is None else f"{agent.name}/{key}"
-    thread_id = default if chosen is None else str(chosen)
     options = with_inherited(LoopOptions(model_calls, tool_calls, price))
     task, prompt = asyncio.current_task(), prompt_digest(input)
     # Under its own name, a renamed graph would begin its turn again.
@@ -220,36 +204,11 @@ async def run_graph(
     ) as loop:
         # A config that a node passes on also has LangGraph's own entries, which differ each time.
         own = {name: value for name, value in settings.items() if not name.startswith(("__", "checkpoint_"))}
-        loop.check_order([thread_id, graph.get_name(), sorted(graph.nodes), outline(context), outline(own)])
-        has_own_thread = chosen is None and (loop.is_subagent or key is not None)
-        if chosen is not None:
-            thread = _Thread.CHOSEN
-        elif loop.is_subagent or not has_memory(graph):
-            thread = _Thread.NEW
-        else:
-            thread = _Thread.DEFAULT
-            warn_if_shared(scope, thread_id, graph)
-        turn = _Turn(scope, loop, graph, saver, options, config, context, thread=thread, has_own_thread=has_own_thread)
-        return await turn.run(thread_id, input, background={"conversation": thread_id, "config": outline(own)})
-
-
-class _Thread(enum.Enum):
-    """Which thread a turn has."""
-
-    CHOSEN = enum.auto()
-    DEFAULT = enum.auto()
-    NEW = enum.auto()
-
-
-@dataclass
-class _Owner:
-    """The id with which an agent marks its threads, once an execution has read it."""
-
-    id: str = ""
-    reading: asyncio.Lock = field(default_factory=asyncio.Lock)
-
-
-_OWNERS: Final[WeakKeyDictionary[object, _Owner]] = WeakKeyDictionary()
+        thread = TurnThread(scope, graph, settings.get("thread_id"), key, is_subagent=loop.is_subagent)
+        loop.check_order([thread.id, graph.get_name(), sorted(graph.nodes), outline(context), outline(own)])
+        thread.warn_if_shared()
+        turn = _Turn(scope, loop, graph, saver, options, config, context, thread)
+        return await turn.run(input, background={"conversation": thread.id, "config": outline(own)})
 
 
 class _Asked(TypedDict):
@@ -281,13 +240,9 @@ class _Turn:
         options: LoopOptions,
         config: RunnableConfig,
         context: object,
-        *,
-        thread: _Thread,
-        has_own_thread: bool,
+        thread: TurnThread,
     ) -> None:
         self._thread = thread
-        self._has_own_thread = has_own_thread
-        """Its thread is that of a subagent or of a key, so other turns won't know of its tool calls."""
         self._scope, self._loop, self._options, self._config, self._context = scope, loop, options, config, context
         self._execution = cast("Execution", scope.run.execution)
         self._home: list[Any] = [scope.identity, loop.id]
@@ -329,30 +284,20 @@ class _Turn:
     def _unsaved(self) -> UnsavedTurn:
         return UnsavedTurn(self._scope.run.replay.notes, self._name)
 
-    async def _begin(self, thread_id: str, given: object) -> list[object]:
-        run, home = self._scope.run, [self._scope.identity, self._loop.id]
-        if self._thread is _Thread.NEW:
-            thread_id = f"{cast('Agent', run.given_agent).name}/{digest_of([run.effect_seed, run.name, *home])}"
-        newest = await self._saver.aget_tuple({"configurable": {"thread_id": thread_id}})
-        metadata: Mapping[str, object] = newest.metadata if newest else {}
-        owner, name = await self._owner_of(thread_id, metadata), self._graph.get_name()
-        if newest and self._thread is _Thread.DEFAULT:
-            warn_if_not_reset(self._scope, self._graph, given, newest.checkpoint["channel_values"])
-            if (last := metadata.get(_GRAPH, name)) != name:
-                warn_of_other_graph(self._scope, name, str(last))
-        start = newest.checkpoint["id"] if newest else ""
-        return [thread_id, start, owner, name, self._shape, home]
+    async def _begin(self, given: object) -> list[object]:
+        home = [self._scope.identity, self._loop.id]
+        return [*await self._thread.begin(self._saver, given, home), self._graph.get_name(), self._shape, home]
 
-    async def run(self, thread_id: str, given: object, background: Mapping[str, object]) -> Any:
+    async def run(self, given: object, background: Mapping[str, object]) -> Any:
         await self._loop.find_turn("graph.begin", 0)
         if stored := await self._stored_begin():  # Once this graph has asked for that step, no later one could.
             await self._continues(stored)
-            if self._loop.given and stored[0] == thread_id:
+            if self._loop.given and stored[0] == self._thread.id:
                 self._loop.given.caveat = _ENDS_STORED_TURN
-        begin, call = partial(self._begin, thread_id, given), partial(self._loop.call, background=background)
+        begin, call = partial(self._begin, given), partial(self._loop.call, background=background)
         begun = await call("graph.begin", 0, begin, ONE_ATTEMPT, may_suspend=True, is_effect=True)
         if not await self._continues(begun):  # `keep` has just given it the turn of another key.
-            return await self.run(thread_id, given, background)
+            return await self.run(given, background)
         self._thread_id, self._start, self._owner, _, shape, self._home = begun
         self._name = digest_of([self._scope.run.name, *self._home])
         note = self._scope.run.replay.notes.get(BEGUN, self._shape_key)
@@ -492,30 +437,6 @@ class _Turn:
             if lost:
                 self._loop.warn_of_loss("it could act on an answer that wasn't yes")
 
-    async def _owner_of(self, thread_id: str, metadata: Mapping[str, object]) -> str:
-        """If the thread is named after the agent, mark it and return an id that lasts until the agent is deleted."""
-        run, agent = self._scope.run, cast("Agent", self._scope.run.given_agent)
-        if agent.branch != MAIN or not f"{thread_id}/".startswith(f"{agent.name}/"):
-            return ""
-        new = returning(f"{agent.name} {self._execution.store.calls.runtime.rng.getrandbits(64):x}")
-        known = _OWNERS.setdefault(run, _Owner())
-        async with known.reading:  # Otherwise, hundreds of parallel turns would queue for that step.
-            with outside_runs():
-                step = partial(run.replay.log.step, once_name("langgraph.owner", ()), new, repeats=True)
-                owner = known.id = known.id or str(await step())
-        if (last := str(metadata.get(_OWNER))) != owner and last.startswith(f"{agent.name} "):
-            raise Conflict(f"a deleted agent has left thread {thread_id!r}. Call the saver's delete_thread, then retry")
-        if self._thread is _Thread.DEFAULT and (other := last.rpartition(" ")[0]) not in ("", agent.name):
-            raise Invalid(
-                f"the default thread {thread_id!r} has the conversation of the agent {other!r}, because a key is equal "
-                "to the last part of an agent's name. Change one of them, or pass a thread_id"
-            )
-        if last != owner:
-            parts = parts_of(self._saver)
-            mark = owner_mark(parts.names.thread(thread_id), agent.name)
-            await parts.connection.call(lambda client: client.agent(mark).update({"agent": agent.name}))
-        return owner
-
     async def _ask(self, asked: _Asked) -> object:
         return await cast("Agent", self._scope.run.given_agent).ask(asked["value"], response_schema=asked["schema"])
 
@@ -535,7 +456,7 @@ class _Turn:
             await scope.run.replay.log.store_begin(scope.inside)
         if scope.attempt > 1:
             await GraphText(self._scope, self._name).withdraw_unfinished()
-        on_tool = partial(self._unsaved.add, self._loop.description) if self._has_own_thread else None
+        on_tool = partial(self._unsaved.add, self._loop.description) if self._thread.is_separate else None
         unused: dict[str, _Answer] = {}
         due: list[str] = []
         limit, first = {**(self._graph.config or {}), **self._config}.get("recursion_limit"), self._checkpoints
@@ -683,7 +604,7 @@ class _Turn:
 
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
         self._raised, self._origins, self._tasks = {}, {}, tasks
-        own: RunnableConfig = {"metadata": {_TURN: self._name, _OWNER: self._owner, _GRAPH: self._graph.get_name()}}
+        own: RunnableConfig = {"metadata": {_TURN: self._name, **self._thread.metadata(self._owner)}}
         config = merge_configs(
             self._config, self._at(), own, {"callbacks": [tasks.settling, tasks, HoldingStarts(tasks), self._defaults]}
         )
