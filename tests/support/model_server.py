@@ -1,4 +1,4 @@
-"""A local server that speaks the protocols of OpenAI's chat completions and of Anthropic's messages.
+"""A local server that speaks the protocols of OpenAI (chat completions and responses), Anthropic and Gemini.
 
 The last message of a request says how it is answered. A number is refused with that status. The first request with
 "busy" gets a 429, the first with "cut" loses its connection in the stream, and the first with "overloaded" gets an
@@ -22,7 +22,10 @@ def _openai():
     usage = {"prompt_tokens": 12, "completion_tokens": 2, "total_tokens": 14, "completion_tokens_details": None}
     usage["prompt_tokens_details"] = {"cached_tokens": 8, "audio_tokens": 0}
     choice = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "".join(WORDS)}}
-    events = [{**head, "choices": [{"index": 0, "delta": {"content": word}}]} for word in (None, *WORDS)]
+    events = [
+        {**head, "choices": [{"index": 0, "delta": {"content": word}, "finish_reason": None}]}
+        for word in (None, *WORDS)
+    ]
     events[0]["choices"][0]["delta"]["role"] = "assistant"
     events.append({**head, "choices": [{"index": 0, "delta": {}, "finish_reason": "stop"}]})
     events.append({**head, "choices": [], "usage": usage})
@@ -45,20 +48,65 @@ def _anthropic():
     return whole, events, {"type": "error", "error": {"type": "overloaded_error", "message": "Overloaded"}}
 
 
+def _responses():
+    usage = {"input_tokens": 12, "output_tokens": 2, "total_tokens": 14}
+    usage |= {"input_tokens_details": {"cached_tokens": 8}, "output_tokens_details": {"reasoning_tokens": 0}}
+    head = {"id": "r", "object": "response", "created_at": 1, "model": "m", "status": "in_progress", "output": []}
+    head |= {"parallel_tool_calls": True, "tool_choice": "auto", "tools": []}
+    item = {"id": "i", "type": "message", "role": "assistant", "status": "in_progress", "content": []}
+    text = {"type": "output_text", "text": "".join(WORDS), "annotations": []}
+    done = {**item, "status": "completed", "content": [text]}
+    whole = {**head, "status": "completed", "output": [done], "usage": usage}
+    place = {"item_id": "i", "output_index": 0, "content_index": 0, "logprobs": []}
+    events = [
+        {"type": "response.created", "response": head},
+        {"type": "response.output_item.added", "output_index": 0, "item": item},
+        *({"type": "response.output_text.delta", **place, "delta": word} for word in WORDS),
+        {"type": "response.output_item.done", "output_index": 0, "item": done},
+        {"type": "response.completed", "response": whole},
+    ]
+    events = [{**each, "sequence_number": number} for number, each in enumerate(events)]
+    return whole, events, {"type": "error", "code": "server_error", "message": "Overloaded"}
+
+
+def _gemini():
+    def reply(text, **end):
+        usage = {"promptTokenCount": 12, "candidatesTokenCount": 2, "totalTokenCount": 14}
+        candidate = {"content": {"role": "model", "parts": [{"text": text}]}, "index": 0, **end}
+        return {"candidates": [candidate], "usageMetadata": usage, "modelVersion": "m", "responseId": "r"}
+
+    events = [*map(reply, WORDS[:-1]), reply(WORDS[-1], finishReason="STOP")]
+    return reply("".join(WORDS), finishReason="STOP"), events, {"error": {"code": 503, "message": "Overloaded"}}
+
+
+# For a part of each protocol's path: its replies, and how many events it takes to send the first word.
+_PROTOCOLS = {
+    "/chat": (_openai, 2),
+    "/messages": (_anthropic, 3),
+    "/responses": (_responses, 3),
+    "/models": (_gemini, 1),
+}
+
+
+def _prompt_of(request):
+    last = (request.get("messages") or request.get("input") or request["contents"])[-1]
+    content = last.get("content") or last["parts"]
+    return content if isinstance(content, str) else content[0]["text"]
+
+
 class _Handler(BaseHTTPRequestHandler):
     def do_POST(self):
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        prompt = request["messages"][-1]["content"]
-        prompt = prompt if isinstance(prompt, str) else prompt[0]["text"]
+        prompt = _prompt_of(request)
         self.server.times[prompt].append(time.monotonic())
         fault = prompt if len(self.server.times[prompt]) == 1 else ""
-        is_anthropic = "/messages" in self.path
-        whole, events, overloaded = _anthropic() if is_anthropic else _openai()
+        protocol, to_first_word = next(each for part, each in _PROTOCOLS.items() if part in self.path)
+        whole, events, overloaded = protocol()
         if prompt.isdigit() or fault == "busy":
             self._send(int(prompt) if prompt.isdigit() else 429, json.dumps({"error": {"message": "Refused"}}))
-        elif request.get("stream"):
-            first_word = events[: 3 if is_anthropic else 2]
-            counted = [{**each, "usage": whole["usage"]} for each in first_word] if not is_anthropic else first_word
+        elif request.get("stream") or ":stream" in self.path:
+            first_word = events[:to_first_word]
+            counted = [{**each, "usage": whole["usage"]} for each in first_word] if protocol is _openai else first_word
             broken = {"cut": events[:3], "short": first_word, "overloaded": [*events[:3], overloaded]}
             events = counted if fault == "short with usage" else broken.get(fault, events)
             lines = [f"event: {e.get('type')}\n" * ("type" in e) + f"data: {json.dumps(e)}\n\n" for e in events]

@@ -17,6 +17,14 @@ def openai_model(url):
     return OpenAIChatModel("m", provider=OpenAIProvider(base_url=f"{url}/v1", api_key="none"))
 
 
+def responses_model(url):
+    pytest.importorskip("openai")
+    from pydantic_ai.models.openai import OpenAIResponsesModel
+    from pydantic_ai.providers.openai import OpenAIProvider
+
+    return OpenAIResponsesModel("m", provider=OpenAIProvider(base_url=f"{url}/v1", api_key="none"))
+
+
 def anthropic_model(url):
     pytest.importorskip("anthropic")
     from pydantic_ai.models.anthropic import AnthropicModel
@@ -26,7 +34,7 @@ def anthropic_model(url):
 
 
 @pytest.mark.long(keep=1)
-@pytest.mark.parametrize("make_model", [openai_model, anthropic_model])
+@pytest.mark.parametrize("make_model", [openai_model, responses_model, anthropic_model])
 def test_a_fragment_is_not_taken_for_the_reply(tmp_path, make_model):
     def make_turn(url):
         bot = Agent(make_model(url), name="bot", capabilities=[TallystickDurability()])

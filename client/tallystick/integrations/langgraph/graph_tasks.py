@@ -85,7 +85,12 @@ _NO_RETRY: Final = (
     "Its parallel tasks have taken the edges of two graphs, so a retry could run the nodes after them twice. Check "
     f"which effects have happened, and {SEND_AGAIN}"
 )
-_END_FIELDS: Final = {"openai": ("finish_reason", "status"), "anthropic": ("stop_reason",)}
+_END_FIELDS: Final = {
+    "anthropic": ("stop_reason",),
+    "google_genai": ("finish_reason", "prompt_feedback"),  # A blocked prompt gets only feedback.
+    "openai": ("finish_reason", "status"),
+    **dict.fromkeys(["deepseek", "groq", "mistralai", "openrouter", "xai"], ("finish_reason",)),
+}
 """For each provider, the metadata that only the end of a stream supplies."""
 _NS: Final = "langgraph_checkpoint_ns"
 _TASK_IDS: Final = re.compile(r":[^|]*")

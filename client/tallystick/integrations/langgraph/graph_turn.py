@@ -128,8 +128,8 @@ async def run_graph(
     If you catch the graph's error and call `run_graph` again with the same input, the new turn has new effect keys. So
     in a strict run, a task or tool that had taken a key in the failed turn raises `Invalid`. Other runs get a warning.
 
-    A stream from a server with the protocol of OpenAI or Anthropic has to end with a finish reason.
-    Otherwise, the model call fails with a `ConnectionError`, and gets another attempt.
+    If a stream ends without a finish reason, the model call fails with a `ConnectionError` and gets another attempt.
+    That is checked for LangChain's classes for Anthropic, DeepSeek, Gemini, Groq, Mistral, OpenAI, OpenRouter and xAI.
 
     A deploy may add `after_model` middleware when a turn's tool calls are already past that point. If
     `HumanInTheLoopMiddleware` would now ask about one of them, the run fails, and a retry makes the call without an
@@ -149,7 +149,7 @@ async def run_graph(
         @tallystick.workflow
         async def turn(agent, text):
             state = await run_graph(agent, graph, {"messages": [("user", text)]})
-            return state["messages"][-1].text
+            return state["messages"][-1].content
 
     Args:
         agent: The agent of the workflow.
