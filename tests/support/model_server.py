@@ -3,7 +3,9 @@
 The last message of a request says how it is answered. A number is refused with that status. The first request with
 "busy" gets a 429, the first with "cut" loses its connection in the stream, and the first with "overloaded" gets an
 error event there. The first stream for "short" is closed in good order before its end, and so is that for "short with
-usage", whose chunks have the usage so far. Everything else is answered with `WORDS`.
+usage", whose chunks have the usage so far. "too long" always reaches the token limit within a call of the tool `mail`.
+"pay, then FAULT" calls the tool `pay`, and its next streams are always `short`, `empty`, `overloaded` or `failed`.
+Everything else is answered with `WORDS`.
 """
 
 import json
@@ -79,17 +81,38 @@ def _gemini():
     return reply("".join(WORDS), finishReason="STOP"), events, {"error": {"code": 503, "message": "Overloaded"}}
 
 
-# For a part of each protocol's path: its replies, and how many events it takes to send the first word.
+def _calling(protocol, tool, arguments, *, is_cut):
+    """Return the reply and the events of one of OpenAI's protocols for a tool call."""
+    whole, events, _ = protocol()
+    if protocol is _openai:
+        call = {"index": 0, "id": "call", "type": "function", "function": {"name": tool, "arguments": arguments}}
+        message, end = {"role": "assistant", "tool_calls": [call]}, "length" if is_cut else "tool_calls"
+        whole["choices"][0] |= {"message": message, "finish_reason": end}
+        events[0]["choices"][0]["delta"], events[-2]["choices"][0]["finish_reason"] = message, end
+        return whole, [events[0], *events[-2:]]
+    item = {"id": "i", "type": "function_call", "call_id": "call", "name": tool, "arguments": arguments}
+    whole |= {"output": [item], "status": "incomplete" if is_cut else "completed"}
+    delta = {"type": "response.function_call_arguments.delta", "item_id": "i", "output_index": 0, "delta": arguments}
+    added, done = {**events[1], "item": {**item, "arguments": ""}}, {**events[-2], "item": item}
+    return whole, [events[0], added, delta, done, {**events[-1], "type": f"response.{whole['status']}"}]
+
+
+# For a part of the path of each protocol but chat completions: its replies, and how many events it takes to send the first word.
 _PROTOCOLS = {
-    "/chat": (_openai, 2),
     "/messages": (_anthropic, 3),
     "/responses": (_responses, 3),
     "/models": (_gemini, 1),
 }
 
 
+def _last_input(request):
+    return (request.get("messages") or request.get("input") or request["contents"])[-1]
+
+
 def _prompt_of(request):
-    last = (request.get("messages") or request.get("input") or request["contents"])[-1]
+    last = _last_input(request)
+    if last.get("type") == "function_call_output":
+        last = request["input"][0]
     content = last.get("content") or last["parts"]
     return content if isinstance(content, str) else content[0]["text"]
 
@@ -100,8 +123,16 @@ class _Handler(BaseHTTPRequestHandler):
         prompt = _prompt_of(request)
         self.server.times[prompt].append(time.monotonic())
         fault = prompt if len(self.server.times[prompt]) == 1 else ""
-        protocol, to_first_word = next(each for part, each in _PROTOCOLS.items() if part in self.path)
+        protocol, to_first_word = next((each for part, each in _PROTOCOLS.items() if part in self.path), (_openai, 2))
         whole, events, overloaded = protocol()
+        if prompt == "too long":
+            whole, events = _calling(protocol, "mail", '{"order": 12', is_cut=True)
+        elif prompt.startswith("pay, then ") and fault:
+            whole, events = _calling(protocol, "pay", "{}", is_cut=False)
+        elif prompt.startswith("pay, then "):
+            failed = {**whole, "status": "failed", "error": {"code": "server_error", "message": "Overloaded"}}
+            ends = {"overloaded": [overloaded], "failed": [{"type": "response.failed", "response": failed}]}
+            events = [] if prompt.endswith("empty") else events[:to_first_word] + ends.get(prompt.split()[-1], [])
         if prompt.isdigit() or fault == "busy":
             self._send(int(prompt) if prompt.isdigit() else 429, json.dumps({"error": {"message": "Refused"}}))
         elif request.get("stream") or ":stream" in self.path:
@@ -109,6 +140,7 @@ class _Handler(BaseHTTPRequestHandler):
             counted = [{**each, "usage": whole["usage"]} for each in first_word] if protocol is _openai else first_word
             broken = {"cut": events[:3], "short": first_word, "overloaded": [*events[:3], overloaded]}
             events = counted if fault == "short with usage" else broken.get(fault, events)
+            self.server.requests.append(request)
             lines = [f"event: {e.get('type')}\n" * ("type" in e) + f"data: {json.dumps(e)}\n\n" for e in events]
             self._send(200, "".join(lines), "text/event-stream", missing_bytes=fault == "cut")
         else:
@@ -129,9 +161,13 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def model_server():
-    """Yield the server. `times` has the arrivals of each prompt, and `environment` directs both SDKs to its `url`."""
+    """Yield the server. `times` has the arrivals of each prompt, and `requests` the bodies of those for streams.
+
+    `environment` directs the SDKs of OpenAI and Anthropic to its `url`.
+    """
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as server:
         server.times, server.url = defaultdict(list), f"http://127.0.0.1:{server.server_port}"
+        server.requests = []
         server.environment = {
             "OPENAI_BASE_URL": f"{server.url}/v1",
             "ANTHROPIC_BASE_URL": server.url,

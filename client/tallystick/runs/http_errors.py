@@ -19,9 +19,13 @@ _TRANSIENT_CLASSES: Final = frozenset({
     "Timeout", "ChunkedEncodingError",  # requests
     "ClientConnectionError", "ClientPayloadError",  # aiohttp
     "APIConnectionError",  # openai, anthropic
+    "ModelEmptyResponseError",  # pydantic_ai
 })  # fmt: skip
-_TRANSIENT_EVENTS: Final = ("server_error", "api_error", "overloaded_error", "rate_limit_error", "timeout_error")
-"""The types of the errors that providers send in the middle of a stream, whose status was 200."""
+TRANSIENT_EVENTS: Final = (
+    "server_error", "server_is_overloaded", "rate_limit_exceeded",  # openai
+    "api_error", "overloaded_error", "rate_limit_error", "timeout_error",  # anthropic
+)  # fmt: skip
+"""The types and codes of the errors that providers send in the middle of a stream, whose status was 200."""
 
 
 def is_transient(error: BaseException) -> bool:
@@ -31,7 +35,8 @@ def is_transient(error: BaseException) -> bool:
     408, 425, 429 and 5xx, except 501 and 505. It is false for all other errors, such as a 400 or a bug in the step.
 
     It knows the errors of `openai`, `anthropic`, `httpx`, `requests`, `aiohttp` and `urllib`, others that have a
-    `status_code`, and errors that were raised `from` one of these.
+    `status_code`, and errors that were raised `from` one of these. If you stream from OpenAI's Responses API, retry a
+    `RuntimeError` too, since `get_final_response` raises that for any stream that isn't complete.
 
     Example:
         @tallystick.step(retry_on=tallystick.is_transient)
@@ -45,7 +50,7 @@ def is_transient(error: BaseException) -> bool:
             return True
         for body in _attributes(each, "body"):
             event = body.get("error", body) if isinstance(body, Mapping) else None
-            if isinstance(event, Mapping) and event.get("type") in _TRANSIENT_EVENTS:
+            if isinstance(event, Mapping) and any(event.get(name) in TRANSIENT_EVENTS for name in ("type", "code")):
                 return True
     return False
 

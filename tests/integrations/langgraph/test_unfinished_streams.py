@@ -1,10 +1,14 @@
 """Streams of the real SDKs that end too early."""
 
+import asyncio
+
 import pytest
 from langgraph.graph import MessagesState, StateGraph
 
+import tallystick
 from tallystick.integrations.langgraph import run_graph
-from tests.integrations.unfinished_streams import check_stream_is_repeated
+from tests.integrations.unfinished_streams import check_cut_call_is_not_made, check_stream_is_repeated
+from tests.support.model_server import model_server
 
 pytestmark = pytest.mark.slow
 
@@ -44,3 +48,35 @@ def test_a_fragment_is_not_taken_for_the_reply(tmp_path, provider):
         return turn
 
     check_stream_is_repeated(tmp_path, make_turn)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("provider", ["openai", "responses"])
+def test_a_tool_is_not_called_with_the_beginning_of_its_arguments(tmp_path, provider):
+    def make_turn(url, mail):
+        graph = pytest.importorskip("langchain.agents").create_agent(model_at(url, provider), [mail])
+        return lambda agent, prompt: run_graph(agent, graph, {"messages": [("user", prompt)]})
+
+    info = check_cut_call_is_not_made(tmp_path, make_turn, "ends within its arguments for 'mail'")
+    assert (info.usage["output_tokens"], info.warnings) == (2, ())
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("provider", ["openai", "responses"])
+def test_a_complete_streamed_tool_call_is_accepted(tmp_path, provider):
+    @tallystick.workflow
+    async def ask(agent) -> list[str]:
+        state = await run_graph(agent, graph, {"messages": [("user", "pay, then short")]})
+        return [each["name"] for each in state["messages"][-1].tool_calls]
+
+    async def think(state):
+        return {"messages": [await model.ainvoke(state["messages"])]}
+
+    async def main():
+        async with tallystick.connect(tmp_path / "agents") as client:
+            return await client.agent("ann").run(ask)
+
+    with model_server() as server:
+        model = model_at(server.url, provider)
+        graph = StateGraph(MessagesState).add_node(think).set_entry_point("think").compile()
+        assert asyncio.run(main()) == ["pay"]

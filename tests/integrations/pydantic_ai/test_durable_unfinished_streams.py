@@ -3,8 +3,8 @@
 import pytest
 from pydantic_ai import Agent
 
-from tallystick.integrations.pydantic_ai import TallystickDurability
-from tests.integrations.unfinished_streams import check_stream_is_repeated
+from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
+from tests.integrations.unfinished_streams import check_stream_is_repeated, check_turn_is_saved
 
 pytestmark = pytest.mark.slow
 
@@ -45,3 +45,21 @@ def test_a_fragment_is_not_taken_for_the_reply(tmp_path, make_model):
         return turn
 
     check_stream_is_repeated(tmp_path, make_turn)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("fault", ["empty", "short"])
+def test_a_turn_is_saved_if_all_streams_after_its_tool_fail(tmp_path, fault):
+    def make_turn(url, pay):
+        durability = TallystickDurability(model_calls={"attempts": 2})
+        bot = Agent(responses_model(url), name="bot", tools=[pay], capabilities=[durability])
+
+        async def turn(agent, prompt):
+            store = TallystickConversationStore(agent.client)
+            async with store.turn(agent.name) as conversation:
+                await store.save(result := await bot.run(prompt, conversation=conversation))
+            return result.output
+
+        return turn
+
+    check_turn_is_saved(tmp_path, make_turn, fault)

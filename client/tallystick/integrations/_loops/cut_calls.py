@@ -27,12 +27,12 @@ _UNCOUNTED: Final = (
 
 @dataclass
 class PartialUsage:
-    """What one attempt at a model call has reported so far."""
+    """What one attempt at a model call has reported so far. It `is_accepted` once the provider has begun a reply."""
 
     model: str
     input_tokens: int = 0
     output_tokens: int = 0
-    has_streamed: bool = False
+    is_accepted: bool = False
 
     @contextmanager
     def counted_if_cut(self, options: LoopOptions) -> Iterator[None]:
@@ -50,7 +50,7 @@ class PartialUsage:
 
     def count(self, options: LoopOptions, error: BaseException) -> bool:
         """Add the tokens to the current step and return True, or give the run a warning if its budget misses them."""
-        if not (self.has_streamed or isinstance(error, asyncio.CancelledError | TimeoutError)):
+        if not (self.is_accepted or isinstance(error, asyncio.CancelledError | TimeoutError)):
             return False  # Nothing shows that the provider has accepted the request.
         if (scope := CURRENT.get()) is None or (execution := _live_execution(scope)) is None:
             return False

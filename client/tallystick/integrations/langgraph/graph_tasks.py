@@ -20,8 +20,8 @@ from typing import Any, Final, cast
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.messages import ToolMessage
-from langchain_core.outputs import Generation, LLMResult
+from langchain_core.messages import AIMessageChunk, ToolMessage
+from langchain_core.outputs import LLMResult
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
 from langgraph.checkpoint.base import Checkpoint, CheckpointTuple, copy_checkpoint
@@ -37,7 +37,6 @@ from tallystick.integrations._loops.cut_calls import (
     PartialUsage,
     note_ended_call,
     note_open_call,
-    unfinished_stream,
     write_notes_soon,
 )
 from tallystick.integrations._loops.errors import ends_turn, is_cancelled, refusal_in
@@ -60,6 +59,7 @@ from tallystick.integrations.langgraph.graph_shape import (
     rival_edges,
     skips_node,
 )
+from tallystick.integrations.langgraph.graph_streams import stream_error
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT, is_asked_per_call
 from tallystick.runs.current import CURRENT
@@ -85,13 +85,6 @@ _NO_RETRY: Final = (
     "Its parallel tasks have taken the edges of two graphs, so a retry could run the nodes after them twice. Check "
     f"which effects have happened, and {SEND_AGAIN}"
 )
-_END_FIELDS: Final = {
-    "anthropic": ("stop_reason",),
-    "google_genai": ("finish_reason", "prompt_feedback"),  # A blocked prompt gets only feedback.
-    "openai": ("finish_reason", "status"),
-    **dict.fromkeys(["deepseek", "groq", "mistralai", "openrouter", "xai"], ("finish_reason",)),
-}
-"""For each provider, the metadata that only the end of a stream supplies."""
 _NS: Final = "langgraph_checkpoint_ns"
 _TASK_IDS: Final = re.compile(r":[^|]*")
 _LAST_INPUT: Final[ContextVar[tuple[UUID, object] | None]] = ContextVar("tallystick_graph_input", default=None)
@@ -120,6 +113,7 @@ class Part:
         refused_calls: the warnings that are due if it succeeds although Tallystick has refused its calls.
         failed_subgraphs: the `ns` of each graph that this task has invoked and that has ended with an error.
         used: what a model has reported so far, until its complete reply is counted.
+        call_chunks: the parts of tool calls that a model has streamed so far.
         is_admitted: it has got its permit, or needs none.
         has_raised: it has ended with an error, an interrupt or a cancel.
         results: what its calls of models and tools have returned.
@@ -136,6 +130,7 @@ class Part:
     request: str = ""
     place: tuple[str, int] = ("", 0)
     used: PartialUsage | None = None
+    call_chunks: list[AIMessageChunk] = field(default_factory=list)
     is_admitted: bool = False
     is_in_step: bool = False
     is_silent: bool = False
@@ -481,8 +476,11 @@ class GraphTasks(BaseCallbackHandler):
     def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
         text = token if chunk is None else chunk.text
         if (part := self._open.get(run_id)) and part.used:
-            added = getattr(getattr(chunk, "message", None), "usage_metadata", None) or {}
-            part.used.has_streamed = True
+            message = getattr(chunk, "message", None)
+            if isinstance(message, AIMessageChunk) and message.tool_call_chunks:
+                part.call_chunks.append(message)
+            added = getattr(message, "usage_metadata", None) or {}
+            part.used.is_accepted = True
             part.used.input_tokens += added.get("input_tokens", 0)
             part.used.output_tokens += added.get("output_tokens", 0)
         if text and part and not part.is_silent:
@@ -492,9 +490,9 @@ class GraphTasks(BaseCallbackHandler):
 
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
         if (part := self._open.get(run_id)) and any(response.generations):
-            reply = response.generations[0][0]
-            if part.used and part.used.has_streamed and _lacks_end(reply):
-                self._end(run_id, error := unfinished_stream(part.model, "pass disable_streaming=True to the model"))
+            reply, chunks, part.call_chunks = response.generations[0][0], part.call_chunks, []
+            if part.used and part.used.is_accepted and (error := stream_error(part.model, reply, chunks, part.retry)):
+                self._end(run_id, error)
                 raise error
             part.used = None
             if not part.has_tokens:
@@ -873,13 +871,6 @@ def check_subgraph(ns: str, found: CheckpointTuple | None) -> None:
     if (tasks := _RUNNING.get()) and (start := _LAST_INPUT.get()):
         _LAST_INPUT.set(None)
         tasks.check_input(ns, found, *start)
-
-
-def _lacks_end(reply: Generation) -> bool:
-    """Usage is no sign of the end, since some servers send it with every chunk."""
-    metadata = {**(reply.generation_info or {}), **getattr(getattr(reply, "message", None), "response_metadata", {})}
-    fields = _END_FIELDS.get(metadata.get("model_provider", ""))
-    return fields is not None and not any(map(metadata.get, fields))
 
 
 def _argument(value: object) -> object:

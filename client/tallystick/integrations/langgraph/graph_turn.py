@@ -130,6 +130,8 @@ async def run_graph(
 
     If a stream ends without a finish reason, the model call fails with a `ConnectionError` and gets another attempt.
     That is checked for LangChain's classes for Anthropic, DeepSeek, Gemini, Groq, Mistral, OpenAI, OpenRouter and xAI.
+    If a reply ends within the arguments of a tool call, as at the model's token limit, the model call fails with a
+    `ValueError`. It gets another attempt only if `retry_on` in `model_calls` says so.
 
     A deploy may add `after_model` middleware when a turn's tool calls are already past that point. If
     `HumanInTheLoopMiddleware` would now ask about one of them, the run fails, and a retry makes the call without an

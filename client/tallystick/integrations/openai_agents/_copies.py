@@ -42,7 +42,9 @@ from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, checked_tool
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
+from tallystick.runs.http_errors import TRANSIENT_EVENTS
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.retry import mark_final
 from tallystick.workflows.values import Suspended
 
 T = TypeVar("T")
@@ -54,6 +56,8 @@ _UNCHECKED_STREAM: Final = (
     "a model's stream had no usage, so Tallystick couldn't check that its reply is complete. Give the agent "
     "ModelSettings(include_usage=True), or use run_agent"
 )
+_AT_TOKEN_LIMIT: Final = ("response.incomplete", "finish_reason='length'")
+"""What the SDK's error quotes if a reply has reached the token limit. It has no class or field for that."""
 _REPLY_FIELDS: Final = ("request_id", "raw_usage", "end_turn", "checkpoint_reason")
 
 
@@ -201,8 +205,12 @@ class DurableCopies:
     # Model calls. Both kinds store the same, so a deploy may change from one to the other.
 
     async def _respond(self, model: Model, *args: Any, **kwargs: Any) -> ModelResponse:
-        async def request(_used: PartialUsage) -> ModelResponse:
-            reply = await model.get_response(*args, **kwargs)
+        async def request(used: PartialUsage) -> ModelResponse:
+            try:
+                reply = await model.get_response(*args, **kwargs)
+            except agents.ModelBehaviorError:
+                used.is_accepted = True  # The provider has replied, but the SDK keeps that reply's usage private.
+                raise
             if not self.has_guardrails:
                 self.loop.emit(Response.model_construct(output=reply.output).output_text)
             return reply
@@ -214,19 +222,24 @@ class DurableCopies:
 
     async def _stream(self, model: Model, *args: Any, **kwargs: Any) -> AsyncIterator[ResponseCompletedEvent]:
         async def request(used: PartialUsage) -> ModelResponse:
-            response, items, kind = None, [], "no event"
-            async for event in model.stream_response(*args, **kwargs):
-                kind, used.has_streamed = event.type, True
-                if so_far := getattr(getattr(event, "response", None), "usage", None):
-                    used.input_tokens, used.output_tokens = so_far.input_tokens or 0, so_far.output_tokens or 0
-                if event.type == "response.output_text.delta":
-                    self.loop.emit(event.delta)
-                elif event.type == "response.output_item.done":
-                    items.append(event.item)
-                elif event.type == "response.completed":
-                    response = event.response
+            response, items, last = None, [], None
+            try:
+                async for event in model.stream_response(*args, **kwargs):
+                    last, used.is_accepted = event, True
+                    if so_far := getattr(getattr(event, "response", None), "usage", None):
+                        used.input_tokens, used.output_tokens = so_far.input_tokens or 0, so_far.output_tokens or 0
+                    if event.type == "response.output_text.delta":
+                        self.loop.emit(event.delta)
+                    elif event.type == "response.output_item.done":
+                        items.append(event.item)
+                    elif event.type == "response.completed":
+                        response = event.response
+            except agents.ModelBehaviorError as error:
+                raise error from _outage_in(last) or error.__cause__
             if response is None:
-                raise agents.ModelBehaviorError(f"the model's stream ended with {kind}, and has no complete response")
+                kind = last.type if last else "no event"
+                problem = f"the model's stream ended with {kind}, and has no complete response"
+                raise agents.ModelBehaviorError(problem) from _outage_in(last)
             settings = args[2] if len(args) > 2 else kwargs["model_settings"]
             # The SDK hides a compatible server's finish reason, but the usage comes after that.
             if isinstance(model, agents.OpenAIChatCompletionsModel) and not response.usage:
@@ -257,8 +270,13 @@ class DurableCopies:
     async def _reply(self, model: Model, request: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ModelResponse:
         async def attempt() -> object:
             name = str(getattr(model, "model", type(model).__name__))
-            with (used := PartialUsage(name)).counted_if_cut(self.options):
-                reply = await request(used)
+            try:
+                with (used := PartialUsage(name)).counted_if_cut(self.options):
+                    reply = await request(used)
+            except agents.ModelBehaviorError as error:
+                if self.options.model.retry_on is None and any(each in error.message for each in _AT_TOKEN_LIMIT):
+                    mark_final(error)  # Another attempt would pay for the same tokens.
+                raise
             self.options.report(name, reply.usage.input_tokens, reply.usage.output_tokens)
             output = [each.to_dict(mode="json", warnings=False) for each in reply.output]
             self._keep_if_final(output)  # If it has used up a budget, the cancel comes before the SDK gets it.
@@ -489,6 +507,17 @@ def _copy(original: T, **attributes: object) -> T:
     made = copy.copy(original)
     vars(made).update(attributes, **{_ORIGINAL: original})
     return made
+
+
+def _outage_in(last: Any) -> ConnectionError | None:
+    """Return a cause that makes the error of a stream with this last event transient, if a later one may succeed."""
+    kind = getattr(last, "type", "")
+    if kind in ("error", "response.error", "response.failed"):
+        error = last.response.error if kind == "response.failed" else last
+        is_outage = getattr(error, "code", None) in TRANSIENT_EVENTS
+    else:
+        is_outage = kind not in ("response.completed", "response.incomplete")
+    return ConnectionError("the provider hasn't finished its stream") if is_outage else None
 
 
 def _original(given: T) -> T:

@@ -143,12 +143,12 @@ async def _run(
         except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered):
             await copies.loop.withdraw_text(only_last=False)
             raise
-        except agents.ModelBehaviorError as error:
-            copies.loop.tool_calls.check_reached()
-            await copies.loop.withdraw_text(only_last=True)
-            await copies.loop.reject(error)
-            raise
-        except Exception:
+        except Exception as error:
+            if isinstance(error, agents.ModelBehaviorError) and not copies.loop.has_outage:
+                copies.loop.tool_calls.check_reached()
+                await copies.loop.withdraw_text(only_last=True)
+                await copies.loop.reject(error)
+                raise
             _drop_unchecked(copies, session)
             if copies.loop.has_outage:
                 await _save_so_far(copies, session)

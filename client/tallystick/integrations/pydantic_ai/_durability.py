@@ -58,7 +58,7 @@ from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import TallystickError
 from tallystick.integrations._loops.agent_context import check_skipped, outline
 from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
-from tallystick.integrations._loops.errors import is_cancelled, unsupported
+from tallystick.integrations._loops.errors import is_cancelled, is_outage, unsupported
 from tallystick.integrations._loops.late_results import ToolThreads, as_job
 from tallystick.integrations._loops.loop import DECLINED, REFUSED, UNRELEASED, Loop, open_loop, with_inherited
 from tallystick.integrations._loops.made_defaults import check_unknown_defaults, with_first_defaults
@@ -286,13 +286,12 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                 running.withdraw_unchecked()
                 running.leave_to(turn, error)
                 raise
-            except UnexpectedModelBehavior as error:
-                await loop.withdraw_text(only_last=True)
-                await loop.reject(
-                    error, lambda stored: stored and stored["kind"] in ("model_retry", "validation_error")
-                )
-                raise
             except Exception as error:
+                if isinstance(error, UnexpectedModelBehavior) and not loop.has_outage:
+                    await loop.withdraw_text(only_last=True)
+                    kinds = "model_retry", "validation_error"
+                    await loop.reject(error, lambda stored: stored and stored["kind"] in kinds)
+                    raise
                 if running.text and not isinstance(error, TallystickError):
                     await running.text.revise("")
                 else:
@@ -477,7 +476,7 @@ class _Step:
                     if isinstance(kind, durable.ModelRequestId) and (own := _RUNNING.get()) and own.streams:
                         check_finished(getattr(result, "response", result), ctx.model)
             except Exception as error:
-                if retry.retry_on is None and durable.is_non_retryable(error):
+                if retry.retry_on is None and durable.is_non_retryable(error) and not is_outage(error):
                     mark_final(error)
                 if isinstance(error, FallbackExceptionGroup):
                     count_rejected(error.attempts, options)

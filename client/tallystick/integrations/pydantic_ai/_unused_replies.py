@@ -67,5 +67,5 @@ class _MeteredModel(WrapperModel):
                 yield stream
             finally:
                 used = self._used
-                used.model, used.has_streamed = stream.model_name, True
+                used.model, used.is_accepted = stream.model_name, True
                 used.input_tokens, used.output_tokens = stream.usage.input_tokens, stream.usage.output_tokens

@@ -102,5 +102,12 @@ def test_an_error_counts_as_its_cause():
     assert (is_transient(error), retry_after_s(error)) == (True, 20)
 
 
+@pytest.mark.parametrize(("code", "is_retried"), [("rate_limit_exceeded", True), ("invalid_prompt", False)])
+def test_an_error_in_a_stream_may_be_known_by_its_code(code, is_retried):
+    error = ValueError()
+    error.body = {"type": "error", "code": code}
+    assert is_transient(error) is is_retried
+
+
 def test_quitting_the_debugger_is_never_retried():
     assert RetryPolicy(retry_on=Exception).pause_s(BdbQuit(), 1, Random(0)) is None

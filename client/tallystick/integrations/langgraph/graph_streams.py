@@ -1,0 +1,50 @@
+"""Check a model's streamed reply. `run_graph` makes models stream, and LangChain takes a fragment for a whole reply."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final
+
+from langchain_core.messages import AIMessageChunk
+from langchain_core.messages.ai import add_ai_message_chunks
+from langchain_core.outputs import Generation
+
+from tallystick.integrations._loops.cut_calls import unfinished_stream
+from tallystick.runs.retry import RetryPolicy, mark_final
+
+_END_FIELDS: Final = {
+    "anthropic": ("stop_reason",),
+    "google_genai": ("finish_reason", "prompt_feedback"),  # A blocked prompt gets only feedback.
+    "openai": ("finish_reason", "status"),
+    **dict.fromkeys(["deepseek", "groq", "mistralai", "openrouter", "xai"], ("finish_reason",)),
+}
+"""For each provider, the metadata that only the end of a stream supplies. Some servers send usage with every chunk."""
+
+
+def stream_error(model: str, reply: Generation, calls: list[AIMessageChunk], retry: RetryPolicy) -> Exception | None:
+    """Return the error for a reply that isn't complete. `calls` are the stream's chunks with parts of tool calls."""
+    message: Any = getattr(reply, "message", None)
+    metadata = {**(reply.generation_info or {}), **getattr(message, "response_metadata", {})}
+    fields = _END_FIELDS.get(metadata.get("model_provider", ""))
+    if fields and not any(map(metadata.get, fields)):
+        return unfinished_stream(model, "pass disable_streaming=True to the model")
+    # LangChain closes the open strings and brackets of streamed arguments, so that 125 may become 12.
+    accepted = {each["id"] for each in getattr(message, "tool_calls", ())}
+    for call in add_ai_message_chunks(*calls).tool_call_chunks if calls else ():
+        if call["id"] in accepted and call["args"] and not _is_json(call["args"]):
+            error = ValueError(
+                f"the reply of the model {model!r} ends within its arguments for {call['name']!r}, so that call isn't "
+                "made. Raise the model's limit on output tokens, or ask for less at once"
+            )
+            if retry.retry_on is None:  # Another attempt would pay for the same tokens.
+                mark_final(error)
+            return error
+    return None
+
+
+def _is_json(text: str) -> bool:
+    try:
+        json.loads(text, strict=False)  # LangChain accepts line breaks in strings too.
+    except ValueError:
+        return False
+    return True
