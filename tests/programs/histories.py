@@ -16,7 +16,7 @@ from tallystick._model.question_names import is_hold
 from tallystick.testing import SimCluster
 from tests.programs.deploys import DeployedProcess, Deploys
 from tests.programs.edits import check_repeats, edited, is_due_refusal, with_payments
-from tests.programs.execution import FAILURES, Place, caught, execute, outcome_of
+from tests.programs.execution import FAILURES, OwnError, Place, caught, execute, outcome_of
 from tests.programs.memory_cluster import MemoryCluster
 from tests.programs.process import CLEANUP, RUN_ID, Body, CheckProcess, Process, WorkerProcess, workflow
 from tests.programs.program import Block, generate, generate_workflow, smaller, text
@@ -211,6 +211,8 @@ class _Histories:
                 if error is None:
                     break
                 outcome = f"{outcome_of(error)} {error}"
+                if isinstance(error, OwnError):  # One handler raises it for any failure of its block.
+                    outcome += f" for {error.__context__}"
                 self._world.lines.append(f"RAISED {outcome}")
                 if not isinstance(error, FAILURES) or outcome in raised:
                     raise Broken(f"recovery: the services work, but the run raised {error!r}")

@@ -135,7 +135,7 @@ def smaller(block: Block) -> Iterator[Block]:
         before, after = block[:at], block[at + 1 :]
         yield before + after
         for place, inner in enumerate(each.blocks):
-            yield before + tuple(kept for kept in inner if kept.kind != "raise") + after
+            yield before + tuple(kept for kept in inner if kept.kind not in ("raise", "raise_own")) + after
             if each.kind != "race" and (each.kind, place) != ("done", 1):
                 for shrunk in smaller(inner):
                     blocks = (*each.blocks[:place], shrunk, *each.blocks[place + 1 :])

@@ -55,6 +55,10 @@ def test_a_generated_program_fails_without_each_rule(guard):
         assert any(guard.is_found(guard.run(seed)) for seed in (*guard.seeds, *range(100)))
 
 
+def test_a_handler_raises_its_own_error_once_for_a_failed_cleanup_and_once_for_the_failure_before_it():
+    passes(844192877, ["recovered"])
+
+
 @pytest.mark.slow
 def test_a_program_that_fails_is_shrunk():
     with GUARDS[0].removed():
