@@ -97,7 +97,7 @@ def _calling(protocol, tool, arguments, *, is_cut):
     return whole, [events[0], added, delta, done, {**events[-1], "type": f"response.{whole['status']}"}]
 
 
-# For a part of the path of each protocol but chat completions: its replies, and how many events it takes to send the first word.
+# By a part of its path, each protocol but chat completions, with the number of events up to the first word.
 _PROTOCOLS = {
     "/messages": (_anthropic, 3),
     "/responses": (_responses, 3),

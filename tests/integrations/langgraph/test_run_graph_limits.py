@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from contextlib import suppress
 from importlib.metadata import version
 
 import pytest
-from langchain_core.language_models import FakeListChatModel
+from langchain_core.language_models import BaseChatModel, FakeListChatModel
+from langchain_core.output_parsers import StrOutputParser
+from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
 
@@ -88,6 +91,108 @@ async def test_a_limit_that_no_model_call_has_used_gets_a_warning(endpoints, nam
         for node, warnings in ("awaits", 0), ("uses_tool", 1):
             await client.agent(node).run(limited_turn, node)
             assert caplog.text.count("without calling a LangChain model") == warnings
+
+
+CHAIN = RunnableLambda(str) | MODEL | StrOutputParser()
+
+
+async def calls_in_stream(_state):
+    async for _ in MODEL.astream("one"):
+        await MODEL.ainvoke("two")
+
+
+async def calls_chain_in_stream_of_chain(_state):
+    async for _ in CHAIN.astream("one"):
+        await CHAIN.ainvoke("two")
+
+
+async def calls_step_in_stream(_state):
+    async for _ in MODEL.astream("one"):
+        await ask_sdk()
+
+
+def calls_in_blocking_stream(_state):
+    for _ in MODEL.stream("one"):
+        MODEL.invoke("two")
+
+
+@pytest.mark.long(keep=1)
+async def test_a_call_that_its_own_open_stream_keeps_out_is_refused(endpoints, namespace):
+    async with tallystick.connect(endpoints, namespace=namespace, timeout_s=60) as client, client.worker(limited_turn):
+        for node in calls_in_stream, calls_chain_in_stream_of_chain, calls_step_in_stream, calls_in_blocking_stream:
+            run = await client.agent(node.__name__).start(limited_turn, node.__name__)
+            with pytest.raises(tallystick.Conflict, match="stream to its end"):
+                await run.result(timeout_s=WITHIN_S)
+
+
+TWO = tallystick.Limit("two", concurrency=2)
+
+
+@tallystick.workflow
+async def moderated_chat(agent):
+    async def node(_state):
+        async for _ in MODEL.astream("one"):
+            await asyncio.sleep(1)
+            await MODEL.ainvoke("two")
+
+    graph = StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile()
+    await run_graph(agent, graph, {"messages": []}, model_calls={"limit": TWO})
+
+
+@simulated()
+async def test_one_of_two_runs_fails_if_their_streams_hold_all_permits(cluster, client):
+    await client.agent("alone").run(moderated_chat)
+    chats = [client.agent(name).run(moderated_chat) for name in "ab"]
+    outcomes = await asyncio.wait_for(asyncio.gather(*chats, return_exceptions=True), 60)
+    assert [each.reason for each in outcomes if each] == [tallystick.Reason.RUN_CIRCLE]
+
+
+SLOW_MODEL = FakeListChatModel(responses=["hello"], sleep=2)
+
+
+async def leaves_stream(_state):
+    async for _ in MODEL.astream("one"):
+        break
+    return {"messages": [await MODEL.ainvoke("two")]}
+
+
+async def reads_two_streams_in_tasks(_state):
+    async def read():
+        return "".join([each async for each in (SLOW_MODEL | StrOutputParser()).astream("one")])
+
+    return {"messages": await asyncio.gather(read(), read())}
+
+
+@pytest.mark.parametrize(("node", "replies"), [("leaves_stream", 1), ("reads_two_streams_in_tasks", 2)])
+@simulated()
+async def test_a_call_waits_for_a_stream_that_can_end(cluster, client, node, replies):
+    assert await client.agent("a").run(limited_turn, node) == ["hello"] * replies
+
+
+def batches_on_own_loop(_state):
+    return {"messages": asyncio.run(BaseChatModel.abatch(MODEL, ["one", "two", "three"]))}
+
+
+class Patient(FakeListChatModel):
+    """Holds its permit until the other calls of a batch have waited longer than a left stream would take to close."""
+
+    def _stream(self, *args, **kwargs):
+        time.sleep(3.5)
+        return super()._stream(*args, **kwargs)
+
+    batch = BaseChatModel.batch  # The fake's own makes one call after the other.
+
+
+def batches_chain(_state):
+    return {"messages": (RunnableLambda(str) | Patient(responses=["hello"])).batch(["one"] * 3)}
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("node", ["batches_on_own_loop", "batches_chain"])
+async def test_the_calls_of_a_batch_on_a_thread_take_turns(endpoints, namespace, node):
+    async with tallystick.connect(endpoints, namespace=namespace, timeout_s=60) as client, client.worker(limited_turn):
+        run = await client.agent("a").start(limited_turn, node)
+        assert await run.result(timeout_s=WITHIN_S) == ["hello"] * 3
 
 
 @tallystick.step(limit=ONE)

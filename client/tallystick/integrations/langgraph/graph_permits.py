@@ -14,9 +14,10 @@ from langchain_core.tracers.context import register_configure_hook
 
 from tallystick._model.limit import PERMIT_THREAD_S
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
+from tallystick.integrations.langgraph.graph_open_streams import OpenStreams
 from tallystick.runs.call import Call
 from tallystick.runs.limits.limit_block import AROUND
-from tallystick.runs.limits.permits import Permit, Permits, permits_of
+from tallystick.runs.limits.permits import STREAMS, Permit, Permits, permits_of
 from tallystick.runs.limits.spare_threads import MODEL_JOBS
 from tallystick.runs.limits.step_limit import StepLimit
 from tallystick.runs.pitfalls import warn_once
@@ -26,13 +27,15 @@ from tallystick.runs.scope import Caller, Scope, outside_runs
 _LOOK_AGAIN_S: Final = 0.05
 _LIMITING: Final[ContextVar[GraphPermits | None]] = ContextVar("tallystick_graph_permits", default=None)
 register_configure_hook(_LIMITING, inheritable=True)
+_OPEN_STREAMS: Final[ContextVar[OpenStreams | None]] = ContextVar("tallystick_graph_streams", default=None)
+register_configure_hook(_OPEN_STREAMS, inheritable=True)
 
 
 class _Wanted(NamedTuple):
     permit: Permit
     scope: Scope
     on_taken: Callable[[], None]
-    is_blocking: bool
+    loop: asyncio.AbstractEventLoop | None
 
 
 class GraphPermits(BaseCallbackHandler):
@@ -45,26 +48,43 @@ class GraphPermits(BaseCallbackHandler):
         self._permits = cast("Permits", permits_of(run))
         self._wanted: dict[UUID, _Wanted] = {}
         self._of_scope: dict[Scope, Permit] = {}
+        self._streams = OpenStreams()
 
     @contextmanager
     def running(self) -> Iterator[None]:
         """Get the callbacks of all calls in the block."""
+        outer = STREAMS.get()
         _LIMITING.set(self)
+        _OPEN_STREAMS.set(self._streams)
+        STREAMS.set(self._of_streams)
         try:
             yield
         finally:
             _LIMITING.set(None)
+            _OPEN_STREAMS.set(None)
+            STREAMS.set(outer)
 
     def begin(
-        self, run_id: UUID, limit: StepLimit, scope: Scope, on_taken: Callable[[], None], can_move: Callable[[], bool]
+        self,
+        run_id: UUID,
+        caller: UUID | None,
+        limit: StepLimit,
+        scope: Scope,
+        on_taken: Callable[[], None],
+        can_move: Callable[[], bool],
     ) -> None:
         """Record that a call needs a permit. A thread waits here, since LangChain would ignore a coroutine's error."""
         key, units = limit.key_and_units({})
         permit = Permit(self._permits, limit.limit, key, units, scope.inside, around=self.around(scope))
         self._of_scope[scope], permit.can_move, permit.is_shared = permit, can_move, True
-        self._wanted[run_id] = _Wanted(permit, scope, on_taken, running_loop() is None)
-        if running_loop() is not self._run.loop:
-            run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._take(run_id=run_id))
+        permit.streams, loop = self._of_streams(caller), running_loop()
+        # A node may have its own event loop, whose other calls couldn't end if this one blocked it.
+        may_block = loop is None or (
+            loop is not self._run.loop and all(each.loop is not loop for each in [*self._wanted.values()])
+        )
+        self._wanted[run_id] = _Wanted(permit, scope, on_taken, loop)
+        if may_block:
+            run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._take(run_id))
 
     def watch_model(self, run_id: UUID) -> None:
         """Let a model call keep its permit while it works on a thread, as `ainvoke` of a blocking model does."""
@@ -75,13 +95,17 @@ class GraphPermits(BaseCallbackHandler):
         """Return the permits around the running code, including those of the graph's calls around its scope."""
         return tuple(dict.fromkeys([*AROUND.get(), *filter(None, map(self._of_scope.get, scope.chain))]))
 
+    def _of_streams(self, caller: UUID | None = None) -> tuple[Permit, ...]:
+        found = self._streams.among(self._wanted, caller)
+        return tuple(wanted.permit for wanted in map(self._wanted.get, found) if wanted)
+
     def has_missed(self, run_id: UUID) -> bool:
         """Return whether a call runs without its permit, as a blocking call on the event loop does."""
         return run_id in self._wanted and not self._wanted[run_id].permit.is_held
 
     def is_held_by_thread(self, run_id: UUID) -> bool:
         """Return whether a call has its permit and works on a thread, which no cancel stops."""
-        return (wanted := self._wanted.get(run_id)) is not None and wanted.is_blocking and wanted.permit.is_held
+        return (wanted := self._wanted.get(run_id)) is not None and wanted.loop is None and wanted.permit.is_held
 
     def end(self, run_id: UUID, *, waits_for_jobs: bool = True) -> None:
         """Release the permit of a call, if it has one, once the work that it has given to threads has ended."""
@@ -105,8 +129,8 @@ class GraphPermits(BaseCallbackHandler):
             if permit.is_held:
                 warn_once(f"a thread of a failed call hangs, so it may no longer count for limit {permit.limit.name!r}")
 
-    async def _take(self, *_: Any, run_id: UUID, **_event: Any) -> None:
-        if running_loop() is self._run.loop and (wanted := self._wanted.get(run_id)):
+    async def _take(self, run_id: UUID) -> None:
+        if wanted := self._wanted.get(run_id):
             call = Call(Caller(wanted.scope, is_thread=False, handling=None), "", "", wanted.scope.inside)
             with outside_runs():
                 await self._permits.take(wanted.permit, call)
@@ -115,7 +139,14 @@ class GraphPermits(BaseCallbackHandler):
                 raise RuntimeError("the graph no longer waits for this call")
             wanted.on_taken()
 
-    on_llm_start = on_chat_model_start = on_tool_start = _take
+    async def on_llm_start(self, *_: Any, run_id: UUID, **_event: Any) -> None:
+        wanted, loop = self._wanted.get(run_id), running_loop()
+        if loop is self._run.loop:
+            await self._take(run_id)
+        elif wanted and wanted.loop is loop and not wanted.permit.is_held:
+            await asyncio.wrap_future(self._run.submit(self._take(run_id)))
+
+    on_chat_model_start = on_tool_start = on_llm_start
 
     async def on_llm_new_token(self, *_: Any, **_event: Any) -> None:
         """LangChain would give the inherited method a thread for each token."""

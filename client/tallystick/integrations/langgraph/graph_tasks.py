@@ -622,7 +622,7 @@ class GraphTasks(BaseCallbackHandler):
             self._failing.errors[run_id] = error
         elif self.permits and retry.limit:
             on_taken = partial(self._start_with_permit, run_id, part)
-            self.permits.begin(run_id, retry.limit, part.scope, on_taken, part.is_only_call)
+            self.permits.begin(run_id, event.get("parent_run_id"), retry.limit, part.scope, on_taken, part.is_only_call)
         return part
 
     def _start_with_permit(self, run_id: UUID, part: Part) -> None:

@@ -163,7 +163,8 @@ async def run_graph(
             key, the default `thread_id` is `AGENT/KEY` in place of the agent's name.
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
             Its `limit` counts only the calls of LangChain's models. A node that calls a provider's SDK has to do so
-            in a step with the same limit.
+            in a step with the same limit. A stream holds its permit until it ends. If that keeps out a call which
+            its reader makes, the call fails with `Conflict` after three seconds.
         tool_calls: A step's options for tools, which get one attempt by default. A subagent's failed model call
             gets only the attempts in `model_calls`, and doesn't make the tool around it run again.
         price: The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars

@@ -13,6 +13,7 @@ from collections import Counter, OrderedDict
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -48,6 +49,11 @@ _Line: TypeAlias = tuple[object, tuple[int, ...]]
 """A queue, and the numbers of the permits under which calls wait in it."""
 Look: TypeAlias = Callable[[], Coroutine[object, None, object]]
 
+STREAMS: Final[ContextVar[Callable[[], tuple[Permit, ...]]]] = ContextVar("tallystick_streams", default=tuple)
+"""Returns the permits of the model calls whose streams the running code has open. An adapter sets it."""
+
+_CLOSING_STREAM_S: Final = 3.0
+"""A stream that the code has left gets this long to close before it can count as part of a deadlock."""
 _SEND_AGAIN_S: Final = 1.0
 _AWAITED_RUNS: Final = 10_000
 _OPEN_REQUESTS: Final = 32
@@ -60,6 +66,7 @@ class Permit:
 
     Attributes:
         name: the node releases it when a step of this name ends.
+        streams: those of the streams that its caller has open, which can't end while it waits.
         number: that of its row, while it has one.
         is_over: its attempt or block has ended.
         asking: its last request, which continues if the caller is cancelled.
@@ -82,6 +89,7 @@ class Permit:
     name: str = ""
     outlasts_lease: bool = False
     around: tuple[Permit, ...] = field(default_factory=AROUND.get)
+    streams: tuple[Permit, ...] = field(default_factory=lambda: STREAMS.get()())
     number: int = 0
     is_held: bool = False
     is_over: bool = False
@@ -125,9 +133,10 @@ class Permit:
         handling = handling or CALLER_ERROR.get()
         return handling is not None and any(not isinstance(each, Exception) for each in scope.failures.chain(handling))
 
-    def held_around(self) -> list[Permit]:
-        """Return the permits of the same queue that the steps and blocks around it hold."""
-        return [each for each in self.around if each.is_held and not each.borrower and each.queue == self.queue]
+    def held_around(self, streams: Sequence[Permit] = ()) -> list[Permit]:
+        """Return the permits of the same queue that the steps and blocks around it hold, or these streams."""
+        outer = dict.fromkeys([*self.around, *streams])
+        return [each for each in outer if each.is_held and not each.borrower and each.queue == self.queue]
 
 
 class Permits:
@@ -286,11 +295,19 @@ class Permits:
     async def _queue_for(self, permit: Permit, call: Call) -> None:
         if (lender := permit.lender) and await self._borrow(permit, lender, call):
             return
-        if len(permit.held_around()) >= (permit.limit.concurrency or LIMIT_CONCURRENCY):
+        if permit.limit.concurrency and any(each.is_held for each in permit.streams):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_CLOSING_STREAM_S):
+                    await self._line_up(permit, call, ())
+                    return
+        await self._line_up(permit, call, permit.streams)
+
+    async def _line_up(self, permit: Permit, call: Call, streams: Sequence[Permit]) -> None:
+        if len(permit.held_around(streams)) >= (permit.limit.concurrency or LIMIT_CONCURRENCY):
             raise circle_at(permit.limit.name)
         _check_outer_rates(permit)
         self.state_turns.check_can_give_way(permit, call)
-        rows = [each for each in permit.around if each.is_held and each.number]
+        rows = [each for each in dict.fromkeys([*permit.around, *streams]) if each.is_held and each.number]
         around = tuple(each.number for each in rows if each.queue[0] == self.ref.namespace)
         if not permit.limit.concurrency:  # A wait for a rate always ends.
             around = ()
