@@ -138,10 +138,12 @@ class Run:
             RuntimeError: this is another event loop than that of the client.
         """
         if asyncio.get_running_loop() is not self.loop:
-            raise RuntimeError(
+            problem = (
                 f"{call.step.label} is a coroutine function, and this run is not on its event loop: "
-                "use tallystick.connect and `async def`, or make it a plain function"
+                "use tallystick.connect and `async def` without asyncio.run, or make it a plain function"
             )
+            self.warn(problem)  # A framework may catch the error, and tell only its model.
+            raise RuntimeError(problem)
         result = await self._call(scope.caller(is_thread=False), call, StepCall.run_async)
         return call.step.types.convert("return", result)
 

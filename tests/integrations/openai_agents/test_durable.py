@@ -677,6 +677,28 @@ async def nests_limit(agent):
     return await answer(Agent(name="outer", model=calling("delegate"), tools=[delegate]), tool_calls=limited)
 
 
+@tallystick.workflow
+async def pays_on_another_loop(_agent):
+    @tallystick.step
+    async def charge():
+        return "paid"
+
+    @function_tool
+    def pay() -> str:
+        return asyncio.run(charge())
+
+    model = ScriptedModel([[function_call("pay", {}, call_id="1")], [assistant_message("Sorry.")]])
+    await run_agent(Agent(name="bot", model=model, tools=[pay]), "Pay.")
+
+
+async def test_a_step_that_could_not_run_in_a_tool_is_reported_although_the_sdk_catches_the_error(tmp_path, caplog):
+    async with tallystick.connect(tmp_path / "agents") as client, client.worker(pays_on_another_loop):
+        run = await client.agent("ann").start(pays_on_another_loop)
+        await run.result(timeout_s=60)
+        assert ["without asyncio.run" in each for each in (await run.info()).warnings] == [True]
+    assert "tool pay of agent 'bot' failed (RuntimeError" in caplog.text
+
+
 @simulated()
 async def test_a_deadlock_in_a_tool_fails_the_run(cluster, client):
     with pytest.raises(agents.UserError, match="would wait forever"):

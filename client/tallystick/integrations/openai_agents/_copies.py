@@ -6,6 +6,7 @@ import asyncio
 import copy
 import inspect
 import json
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -44,10 +45,13 @@ from tallystick.integrations._loops.tool_checks import HOOK_WARNING, checked_too
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
 from tallystick.runs.http_errors import TRANSIENT_EVENTS
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.previews import error_line
 from tallystick.runs.retry import mark_final
 from tallystick.workflows.values import Suspended
 
 T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
 
 _ORIGINAL: Final = "tallystick_original"
 _LOCAL_TOOLS: Final = (agents.ComputerTool, agents.CustomTool, agents.ApplyPatchTool)
@@ -346,6 +350,9 @@ class DurableCopies:
                 raise refusal
             if retry.pause_s(error, failed, Random(0)) is not None:
                 raise error
+            if scope := self.loop.scope:  # Only the SDK's traces would show it.
+                line = error_line(error, scope.run.replay.guard)
+                logger.warning("tool %s of agent %r failed (%s), and its model is told so", tool.name, agent.name, line)
             return await maybe_invoke_function_tool_failure_error_function(
                 function_tool=tool, context=context, error=error
             )
