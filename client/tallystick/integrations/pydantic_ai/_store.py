@@ -85,6 +85,8 @@ class TallystickConversationStore(Connected, ConversationStore):
     Deleting a conversation deletes its messages; forks have copies of their own. Every method may raise `Unavailable`
     (nothing happened), and a write `Undecided` (it may have been applied: load the conversation to see).
 
+    Conversation ids and scopes can be any text, and bytes in a tool's result come back as bytes.
+
     Example:
         store = TallystickConversationStore("./agents")
         conversation = await store.load("ann") or Conversation(conversation_id="ann")
