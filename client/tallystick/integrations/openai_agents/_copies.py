@@ -352,7 +352,7 @@ class DurableCopies:
                 raise error
             if scope := self.loop.scope:  # Only the SDK's traces would show it.
                 line = error_line(error, scope.run.replay.guard)
-                logger.warning("tool %s of agent %r failed (%s), and its model is told so", tool.name, agent.name, line)
+                logger.warning("tool %s of agent %r failed (%s), and its model continues", tool.name, agent.name, line)
             return await maybe_invoke_function_tool_failure_error_function(
                 function_tool=tool, context=context, error=error
             )

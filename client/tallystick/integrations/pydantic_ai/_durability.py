@@ -159,7 +159,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     prefer the capability `ModelFallback` under a rate. An agent in a tool, a hook or a validator needs its own
     `TallystickDurability`. Report the cost of a direct request, as with `model_request`, by `tallystick.usage`.
 
-    If the agent's model is a name such as `"openai:gpt-5-mini"`, Pydantic AI builds its client anew for each call. A
+    If the agent's model is a name such as `"openai:gpt-5-mini"`, Pydantic AI builds its client again for each call. A
     model object keeps its connections, and needs less CPU time.
 
     Example:
