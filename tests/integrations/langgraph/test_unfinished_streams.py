@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from langgraph.graph import MessagesState, StateGraph
+from pydantic import BaseModel
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
@@ -59,6 +60,28 @@ def test_a_tool_is_not_called_with_the_beginning_of_its_arguments(tmp_path, prov
 
     info = check_cut_call_is_not_made(tmp_path, make_turn, "ends within its arguments for 'mail'")
     assert (info.usage["output_tokens"], info.warnings) == (2, ())
+
+
+class Receipt(BaseModel):
+    order: int
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("streams", [False, True])
+def test_structured_output_at_the_token_limit_is_paid_once_and_is_counted_or_reported(tmp_path, streams):
+    def make_turn(url, _mail):
+        async def extract(state):
+            await model.with_structured_output(Receipt).ainvoke(state["messages"])
+
+        model = model_at(url, "openai").model_copy(update={"disable_streaming": not streams})
+        graph = StateGraph(MessagesState).add_node(extract).set_entry_point("extract").compile()
+        return lambda agent, prompt: run_graph(agent, graph, {"messages": [("user", prompt)]})
+
+    info = check_cut_call_is_not_made(tmp_path, make_turn, "length limit")
+    if streams:  # The SDK raises its error before the chunk with the usage.
+        assert ["the budget hasn't counted it" in each for each in info.warnings] == [True]
+    else:
+        assert (info.usage["output_tokens"], info.warnings) == (2, ())
 
 
 @pytest.mark.long(keep=1)

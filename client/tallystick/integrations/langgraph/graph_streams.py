@@ -9,7 +9,7 @@ from langchain_core.messages import AIMessageChunk
 from langchain_core.messages.ai import add_ai_message_chunks
 from langchain_core.outputs import Generation
 
-from tallystick.integrations._loops.cut_calls import unfinished_stream
+from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
 from tallystick.runs.retry import RetryPolicy, mark_final
 
 _END_FIELDS: Final = {
@@ -40,6 +40,17 @@ def stream_error(model: str, reply: Generation, calls: list[AIMessageChunk], ret
                 mark_final(error)
             return error
     return None
+
+
+def note_unparsed(error: BaseException, used: PartialUsage, retry: RetryPolicy) -> None:
+    """Read the reply in the error with which OpenAI's SDK refuses structured output that is cut off or filtered."""
+    if (reply := getattr(error, "completion", None)) is None:
+        return
+    used.is_accepted = True
+    if usage := getattr(reply, "usage", None):
+        used.input_tokens, used.output_tokens = usage.prompt_tokens, usage.completion_tokens
+    if retry.retry_on is None:
+        mark_final(error)
 
 
 def _is_json(text: str) -> bool:

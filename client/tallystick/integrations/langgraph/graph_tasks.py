@@ -59,7 +59,7 @@ from tallystick.integrations.langgraph.graph_shape import (
     rival_edges,
     skips_node,
 )
-from tallystick.integrations.langgraph.graph_streams import stream_error
+from tallystick.integrations.langgraph.graph_streams import note_unparsed, stream_error
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT, is_asked_per_call
 from tallystick.runs.current import CURRENT
@@ -556,9 +556,14 @@ class GraphTasks(BaseCallbackHandler):
             self._parts.get(caller.ns, caller).failed_subgraphs.add(ns)
         self._end(run_id, error)
 
+    def on_llm_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        if (part := self._open.get(run_id)) and part.used:
+            note_unparsed(error, part.used, part.retry)
+        self.on_chain_error(error, run_id=run_id)
+
     on_retriever_start = on_chain_start
     on_chat_model_start = on_llm_start
-    on_tool_error = on_llm_error = on_chain_error
+    on_tool_error = on_chain_error
 
     def _scope_of_code(self, entered: Scope) -> Scope:
         config = var_child_runnable_config.get() or {}
