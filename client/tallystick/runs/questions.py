@@ -100,17 +100,17 @@ class Question:
         return digest_of(self.to_json())  # It includes the time, so it differs if the question is asked again.
 
     @property
-    def tools(self) -> frozenset[str]:
-        """The names of the tools whose calls a framework wants to have approved.
+    def tools(self) -> frozenset[str] | None:
+        """The names of the tools whose calls a framework wants to have approved, or None for any other question.
 
         LangChain asks about all such calls of one reply in one question. The policy below therefore hides a question
         that also has another tool, and someone else has to answer it. To get one question for each call, give
-        `HumanInTheLoopMiddleware` the option `interrupt_mode="per_call"`. To allow any mix of several tools, test that
-        the set is a subset of them and isn't empty.
+        `HumanInTheLoopMiddleware` the option `interrupt_mode="per_call"`. To allow any mix of several tools, write
+        `question.tools is not None and question.tools <= {"mail", "change_address"}`.
 
         If the arguments in an approval of `run_graph` are too large to show, its value has only the names, and the
-        start of the request under "shortened". The set is empty for such approvals outside `run_graph`, for encrypted
-        ones, and for other questions. So name the tools that someone may approve, rather than those that she may not.
+        start of the request under "shortened". Outside `run_graph`, `tools` is None for such approvals, as it is for
+        encrypted ones. So name the tools that someone may approve, rather than those that she may not.
 
         Example:
             Policy(..., answer=lambda request, question: question.tools == {"change_address"})
@@ -119,8 +119,8 @@ class Question:
             case {"tool": str(name), "arguments": _} | {"type": "tool_approval", "name": str(name)}:
                 return frozenset({name})
             case {"action_requests": list(calls)}:
-                return frozenset(str(each.get("name")) for each in calls if isinstance(each, dict))
-        return frozenset()
+                return frozenset(str(each.get("name")) for each in calls if isinstance(each, dict)) or None
+        return None  # An empty set would pass a test for a subset of the allowed tools.
 
     def is_same(self, other: Question) -> bool:
         """Return whether both ask the same, so that an answer to one counts for the other."""

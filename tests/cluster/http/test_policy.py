@@ -396,6 +396,17 @@ async def test_her_runs_get_the_budget_of_the_policy(http, client):
     assert "budget" in (await run.info()).detail
 
 
+@pytest.mark.parametrize("options", [{"answer": lambda request, question: question.tools <= {"move"}}])
+async def test_a_rule_for_several_tools_lets_her_answer_no_other_question(http, client):
+    with pytest.raises(TimeoutError):
+        await client.agent(NAME).ask("Refund it?", id="manager", timeout_s=0)
+    (question,) = [each async for each in client.questions() if each.id == "manager"]
+    with suppress(TypeError):  # The transport of this test may raise the application's error.
+        answer = await http.post(f"{CHAT}/questions/manager/answer", json={"value": True, "tag": question.tag})
+        assert answer.status_code == 500
+    assert question in [each async for each in client.questions()]
+
+
 @pytest.mark.parametrize("options", [{"answer": lambda request, question: question.tools == {"move"}}])
 async def test_she_approves_the_allowed_tools_and_changes_no_call(http, client):
     move, refund = {"name": "move", "args": {}}, {"name": "refund", "args": {}}
