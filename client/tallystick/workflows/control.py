@@ -230,6 +230,8 @@ class WorkflowControl:
             self._cancellation.raise_in_thread(scope.inside)
         text = self._store.values.text(to_json(value))
         self._output.add(scope, kind, text)
+        if kind == workflow_pb2.OUTPUT_KIND_VALUE and not scope.inside:
+            scope.run.replay.outdated.code_emits(scope.chain[0])
         is_new_cleanup = self._cancellation.is_delivered and not self._cancellation.is_replaying
         if kind == workflow_pb2.OUTPUT_KIND_USAGE and (scope.inside or is_new_cleanup):  # Replays repeat other reports.
             self.late_spending.report(scope, cast("dict[str, float]", value))

@@ -263,6 +263,32 @@ async def test_a_run_warns_if_its_result_may_contradict_an_effect(cluster, clien
     assert ["Check that they agree" in each for each in (await run.info()).warnings] == [True] * differs
 
 
+@tallystick.workflow(strict=True)
+async def announces(agent, when):
+    if when == "before the step":
+        await tallystick.emit("Writing.")
+    draft = await write(prompt())
+    if when == "before the wait":
+        await tallystick.emit(draft)
+    await agent.sleep(600)
+    if when == "after the wait":
+        await tallystick.emit(draft)
+        await agent.sleep(1)
+    await send(draft)
+
+
+@pytest.mark.parametrize("when", ["before the step", "before the wait", "after the wait"])
+@pytest.mark.parametrize("changed", ["new prompt", "old and longer prompt"])
+@simulated()
+async def test_a_run_warns_if_an_effect_may_contradict_its_earlier_output(cluster, client, when, changed):
+    async with client.worker(announces):
+        run = await waiting(client, announces, when)
+        happened.append(changed)
+        await run.result(timeout_s=6000)
+    is_due = when == "before the wait" and sent() == ["new"]
+    assert ["has emitted output" in each for each in (await run.info()).warnings] == [True] * is_due
+
+
 @tallystick.workflow
 async def works_on_plan(agent):
     await agent.receive()

@@ -20,7 +20,7 @@ from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.changes.lost_questions import SkippedQuestions
 from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement
 from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, RESULT, RESULTS, WAIT_FOR, function_in, stored_label
-from tallystick.runs.notes import DIVERGED, REPLACED
+from tallystick.runs.notes import DIVERGED, REPLACED, WAIT
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
@@ -46,6 +46,9 @@ class OutdatedDecisions:
         self._steps, self._skipped = replay.replaced_steps, SkippedQuestions(replay.notes)
         self._effects: list[StoredCall] = []
         """The stored effects that the code has asked for since a step may have been replaced."""
+        self._seqs_after_output: list[int] = []
+        """Where calls began that have followed output since then. Their executions have emitted at that place too."""
+        self._has_emitted = False
         self._effects_at_cleanup = 0
         self._has_message = self._has_awaited_others = False
         self._asked_seqs: set[int] = set()
@@ -66,6 +69,12 @@ class OutdatedDecisions:
             self._has_awaited_others |= call.label in _AWAITS_OTHERS
             if self._replay.is_effect(call) and (stored := self._stored.get(call.name)):
                 self._effects.append(stored)
+            elif self._has_emitted and (begun := self._notes.get(WAIT, call.key) or self._stored.get(call.name)):
+                self._seqs_after_output.append(begun.seq)
+
+    def code_emits(self, root: Scope) -> None:
+        """Record that the workflow's own code emits a value. Any thread may call this."""
+        self._has_emitted = self._has_emitted or self._steps.count_suspects(root) > 0
 
     def add_reply(self, asked_seq: int) -> None:
         """Record that a question has ended with a no, a stored text or a timeout. Even these can allow an effect."""
@@ -123,6 +132,8 @@ class OutdatedDecisions:
             self._warn(
                 "before a message or answer that may be about the earlier one", "Check whether that was an approval"
             )
+        elif await self._after_other_tasks(partial(self._after_earlier_output, root)):
+            self._warn("since this run has emitted output", "Check whether its readers rely on the earlier one")
         self._checked[call.label] = state
         await self._steps.note_replacements(root)
 
@@ -209,13 +220,17 @@ class OutdatedDecisions:
         return self._steps.count_suspects(scope) > 0 and not self._replay.before_cancel
 
     def _state(self, root: Scope) -> tuple[int, ...]:
-        replies = self._has_message, self._has_awaited_others, len(self._asked_seqs)
+        replies = self._has_message, self._has_awaited_others, len(self._asked_seqs), bool(self._seqs_after_output)
         return self._stored.asked_seq, self._steps.count_suspects(root), *replies
 
     async def _before_replies(self, root: Scope) -> list[StoredCall]:
         """Return the replaced steps that a message or another reply has followed, which may have meant yes."""
         steps = await self._unreported(root)
         return [each.old for each in steps if self._has_message or any(map(each.surrounds, self._asked_seqs))]
+
+    async def _after_earlier_output(self, root: Scope) -> list[StoredCall]:
+        steps = await self._unreported(root) if self._seqs_after_output else []
+        return [each.old for each in steps if any(map(each.surrounds, self._seqs_after_output))]
 
     async def _used_answers(self, root: Scope) -> list[StoredCall]:
         """Return the approvals that have followed a replaced step and still count, also those inside steps."""
