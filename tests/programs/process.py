@@ -7,6 +7,7 @@ the process changes between two points. No callback of a killed process runs aga
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -290,9 +291,11 @@ class _AgentCalls:
     async def _recorded(self, call: _Call, argument: str, calling: Awaitable[Any]) -> Any:
         self._world.calls[call.site].add(argument)
         _CALL.set(call)
+        cleans_up = isinstance(sys.exception(), asyncio.CancelledError) and "CANCEL" in self._world.lines
         try:
             result = await _function_at(call.site.partition(".")[0], self._world.version)(calling)
         except FAILURES as error:
+            self._world.has_replaced_cancel |= cleans_up
             self._world.see(call.site, outcome_of(error))
             self.learned.append(call.site)
             raise

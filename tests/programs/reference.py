@@ -7,6 +7,7 @@ and outcomes.
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 
@@ -62,6 +63,7 @@ class _Reference:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._has_got_cancel = False
         self._used_answers: set[str] = set()
         self.sites: set[str] = set()
         self.written: defaultdict[str, list[str]] = defaultdict(list)
@@ -96,6 +98,9 @@ class _Reference:
             raise Broken(f"outcome: {site} gave {self._seen(site)!r}, and not {outcome!r}")
 
     async def _call(self, kind: str, site: str, argument: str) -> str:
+        if self._world.has_replaced_cancel and site not in self._world.seen and not self._has_got_cancel:
+            self._has_got_cancel = True  # It has come at the first call that never ended.
+            raise asyncio.CancelledError
         if kind.startswith("ask"):
             return self._answer(site, argument)
         if kind in WAITS:

@@ -48,6 +48,7 @@ class World:
     Attributes:
         works: whether services have stopped failing, and the person answers at once.
         has_alarm: whether a run has stored a warning or a hold about its replay.
+        has_replaced_cancel: whether a call has failed in a cleanup, so that its error took the place of a cancel.
         version: of the source. Each has another comment, and from 1 on the steps have an optional parameter.
         effects: by site.
         calls: by site, the arguments with which the program has called it.
@@ -65,7 +66,7 @@ class World:
         self._seed = seed
         self._late_s = late_s
         self.works = False
-        self.has_alarm = False
+        self.has_alarm = self.has_replaced_cancel = False
         self.version = 0
         self.effects: defaultdict[str, list[Effect]] = defaultdict(list)
         self.calls: defaultdict[str, set[str]] = defaultdict(set)

@@ -46,3 +46,8 @@ def test_a_seed_fails_without_each_protection(guard):
     """A known seed may pass once times have changed, and then another one will do."""
     with guard.removed():
         assert any(guard.is_found(guard.run(seed)) for seed in (*guard.seeds, *range(100)))
+
+
+def test_a_generated_workflow_may_end_as_done_if_the_error_of_its_cleanup_replaces_the_cancel():
+    failure = run_workflow_seed(844193080, ["workflow_cancelled"])
+    assert failure is None, str(failure)
