@@ -11,12 +11,13 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 
 from tallystick.workflows.execution import Execution
-from tallystick.workflows.suspension import only_waits
+from tallystick.workflows.suspension import Wait, only_waits
 
 if TYPE_CHECKING:
     from tallystick.integrations.langgraph.graph_tasks import Part
 
 _LOOK_AGAIN_S: Final = 0.5
+_LOOK_AT_THREADS_S: Final = 0.05
 _SETTLE_S: Final = 60.0
 """How long an error or interrupt waits for the work beside it."""
 
@@ -61,9 +62,19 @@ class Settling(BaseCallbackHandler):
             while now_s() < until_s:
                 lasting = [each for each in waits if each.question or each in earlier]
                 busy = {task for scope, task in runners.items() if not (task.done() or only_waits(scope, lasting))}
-                if not busy:
+                if busy:
+                    await asyncio.wait(busy, timeout=_LOOK_AGAIN_S)
+                elif isinstance(error, GraphInterrupt) and self._has_busy_thread(part, lasting):
+                    await asyncio.sleep(_LOOK_AT_THREADS_S)
+                else:
                     break
-                await asyncio.wait(busy, timeout=_LOOK_AGAIN_S)
+
+    def _has_busy_thread(self, part: Part, waits: list[Wait]) -> bool:
+        """Return whether a blocking tool of a task is at work. If it interrupts too, it could take another's answer."""
+        calls = filter(None, map(self._open.get, [*part.inner]))
+        return any(
+            each.label.startswith("tool/") and not (each.runner or only_waits(each.scope, waits)) for each in calls
+        )
 
     async def _settle_subgraphs(self, run_id: UUID, error: BaseException) -> None:
         """Let the subgraphs of a task or tool end before it does. `gather` leaves them running when one raises."""
