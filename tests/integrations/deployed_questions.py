@@ -66,6 +66,26 @@ class DeployedQuestions:
 
         simulate(scenario)
 
+    def test_an_approval_after_a_changed_step_gives_a_warning_although_the_turn_has_the_same_input(self):
+        SCRIPTS["return"] = [[("refund", 5)]]
+
+        async def turn(prompt):
+            await think(prompt)  # A tool could get its result through a closure.
+            await self.say("return")
+
+        async def scenario(cluster, client):
+            deploy(partial(turn, "old"))
+            async with client.worker(replayed):
+                run = await client.agent("ann").start(replayed)
+                await cluster.sleep(30)
+                deploy(partial(turn, "new"))
+                assert await answer_all(cluster, client, value=True) == 1
+                await client.agent("ann").send("go on")
+                await run.result(timeout_s=60)
+            assert ["asked for an approval" in each for each in (await run.info()).warnings] == [True]
+
+        simulate(scenario)
+
     def test_a_turn_that_follows_a_changed_step_gets_its_cancel_without_delay(self):
         SCRIPTS["return"] = SCRIPTS["return another"] = [[("refund", 5)]]
 

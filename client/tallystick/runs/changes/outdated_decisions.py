@@ -340,9 +340,19 @@ class OutdatedDecisions:
             with outside_runs():
                 if steps := await self._after_other_tasks(replaced):
                     return await self._asks_again(call, steps[-1])
+                if is_newest and _is_in_turn(scope):
+                    await self._warn_of_change_before_turn(scope, asked_seq, call.outcome_seq)
                 if is_newest and not decided:
                     await self.warn_of_other_steps(scope, results_before, asked_seq, call.outcome_seq)
                 return False
+
+    async def _warn_of_change_before_turn(self, scope: Scope, asked_seq: int, answer_seq: int) -> None:
+        """A turn checks only its input, but its tools may get a step's result through a closure or a variable."""
+        if self._has_changes(root := scope.chain[0]):
+            with scope.order.looking():
+                is_due = any(each.surrounds(asked_seq) for each in await self._unreported(root))
+                if is_due and not await self._has_acted_since(root, answer_seq):
+                    self._warn("since an agent asked for an approval", "Check whether its tool uses that result")
 
     async def warn_of_other_steps(
         self, scope: Scope, results_before: int, asked_seq: float, answer_seq: int = 0
