@@ -35,7 +35,7 @@ MAY_BOOK = threading.Event()
 
 class Script(BaseChatModel):
     replies: list
-    _llm_type = "script"
+    _llm_type = property(lambda _: "script")
 
     def bind_tools(self, tools, **options):
         return self

@@ -23,7 +23,7 @@ MODELS = {
     "gemini": ("langchain_google_genai", "ChatGoogleGenerativeAI", {}),
     "groq": ("langchain_groq", "ChatGroq", {}),
     "mistral": ("langchain_mistralai", "ChatMistralAI", {}),
-    "openrouter": ("langchain_openrouter", "ChatOpenRouter", {}),
+    "openrouter": ("langchain_openrouter", "ChatOpenRouter", {}),  # Install it by hand. It needs an older Pydantic.
     "xai": ("langchain_xai", "ChatXAI", {}),
 }
 
