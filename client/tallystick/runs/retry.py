@@ -39,6 +39,7 @@ Backoff: TypeAlias = "float | Callable[[int], float]"
 """The first pause in seconds, or a function that returns the pause after the attempt with a given number."""
 
 _FINAL: Final = "tallystick_is_final"
+_FUTILE: Final = "tallystick_is_futile"
 _ORDINARY: Final = "tallystick_is_ordinary"
 _MISTAKES: Final = (TypeError, NameError, AttributeError)
 
@@ -120,7 +121,7 @@ class RetryPolicy:
         if (classes := self._classes()) is not None:
             return isinstance(error, classes)
         if not callable(self.retry_on):
-            return not (isinstance(error, _MISTAKES) or is_signal(error))
+            return not (isinstance(error, _MISTAKES) or is_signal(error) or _FUTILE in vars(error))
         answer = self.retry_on(error)
         return answer if isinstance(answer, int | float) else bool(answer)
 
@@ -135,6 +136,11 @@ def mark_final(error: BaseException) -> None:
     """Mark the error of a step that has had all its attempts, so that an outer step does not try all of them again."""
     with suppress(AttributeError, TypeError):  # a class without a dictionary
         vars(error)[_FINAL] = True
+
+
+def mark_futile(error: BaseException) -> None:
+    """Mark an error that another attempt would get again. Only a `retry_on` can still ask for that attempt."""
+    vars(error)[_FUTILE] = True
 
 
 def mark_ordinary(error: TallystickError) -> None:

@@ -10,7 +10,7 @@ from langchain_core.messages.ai import add_ai_message_chunks
 from langchain_core.outputs import Generation
 
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
-from tallystick.runs.retry import RetryPolicy, mark_final
+from tallystick.runs.retry import mark_futile
 
 _END_FIELDS: Final = {
     "anthropic": ("stop_reason",),
@@ -21,7 +21,7 @@ _END_FIELDS: Final = {
 """For each provider, the metadata that only the end of a stream supplies. Some servers send usage with every chunk."""
 
 
-def stream_error(model: str, reply: Generation, calls: list[AIMessageChunk], retry: RetryPolicy) -> Exception | None:
+def stream_error(model: str, reply: Generation, calls: list[AIMessageChunk]) -> Exception | None:
     """Return the error for a reply that isn't complete. `calls` are the stream's chunks with parts of tool calls."""
     message: Any = getattr(reply, "message", None)
     metadata = {**(reply.generation_info or {}), **getattr(message, "response_metadata", {})}
@@ -36,21 +36,19 @@ def stream_error(model: str, reply: Generation, calls: list[AIMessageChunk], ret
                 f"the reply of the model {model!r} ends within its arguments for {call['name']!r}, so that call isn't "
                 "made. Raise the model's limit on output tokens, or ask for less at once"
             )
-            if retry.retry_on is None:  # Another attempt would pay for the same tokens.
-                mark_final(error)
+            mark_futile(error)
             return error
     return None
 
 
-def note_unparsed(error: BaseException, used: PartialUsage, retry: RetryPolicy) -> None:
+def note_unparsed(error: BaseException, used: PartialUsage) -> None:
     """Read the reply in the error with which OpenAI's SDK refuses structured output that is cut off or filtered."""
     if (reply := getattr(error, "completion", None)) is None:
         return
     used.is_accepted = True
     if usage := getattr(reply, "usage", None):
         used.input_tokens, used.output_tokens = usage.prompt_tokens, usage.completion_tokens
-    if retry.retry_on is None:
-        mark_final(error)
+    mark_futile(error)
 
 
 def _is_json(text: str) -> bool:

@@ -491,7 +491,7 @@ class GraphTasks(BaseCallbackHandler):
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
         if (part := self._open.get(run_id)) and any(response.generations):
             reply, chunks, part.call_chunks = response.generations[0][0], part.call_chunks, []
-            if part.used and part.used.is_accepted and (error := stream_error(part.model, reply, chunks, part.retry)):
+            if part.used and part.used.is_accepted and (error := stream_error(part.model, reply, chunks)):
                 self._end(run_id, error)
                 raise error
             part.used = None
@@ -558,7 +558,7 @@ class GraphTasks(BaseCallbackHandler):
 
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         if (part := self._open.get(run_id)) and part.used:
-            note_unparsed(error, part.used, part.retry)
+            note_unparsed(error, part.used)
         self.on_chain_error(error, run_id=run_id)
 
     on_retriever_start = on_chain_start

@@ -46,7 +46,7 @@ from tallystick.integrations.openai_agents._cut_replies import session_items, wi
 from tallystick.runs.http_errors import TRANSIENT_EVENTS
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
-from tallystick.runs.retry import mark_final
+from tallystick.runs.retry import mark_futile
 from tallystick.workflows.values import Suspended
 
 T = TypeVar("T")
@@ -278,8 +278,8 @@ class DurableCopies:
                 with (used := PartialUsage(name)).counted_if_cut(self.options):
                     reply = await request(used)
             except agents.ModelBehaviorError as error:
-                if self.options.model.retry_on is None and any(each in error.message for each in _AT_TOKEN_LIMIT):
-                    mark_final(error)  # Another attempt would pay for the same tokens.
+                if any(each in error.message for each in _AT_TOKEN_LIMIT):
+                    mark_futile(error)
                 raise
             self.options.report(name, reply.usage.input_tokens, reply.usage.output_tokens)
             output = [each.to_dict(mode="json", warnings=False) for each in reply.output]

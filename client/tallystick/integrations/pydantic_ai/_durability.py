@@ -84,7 +84,7 @@ from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_in
-from tallystick.runs.retry import mark_final
+from tallystick.runs.retry import mark_futile
 from tallystick.runs.scope import Scope
 from tallystick.workflows.code import EXECUTING
 from tallystick.workflows.current_run import current_run
@@ -479,8 +479,8 @@ class _Step:
                     if isinstance(kind, durable.ModelRequestId) and (own := _RUNNING.get()) and own.streams:
                         check_finished(getattr(result, "response", result), ctx.model)
             except Exception as error:
-                if retry.retry_on is None and durable.is_non_retryable(error) and not is_outage(error):
-                    mark_final(error)
+                if durable.is_non_retryable(error) and not is_outage(error):
+                    mark_futile(error)
                 if isinstance(error, FallbackExceptionGroup):
                     count_rejected(error.attempts, options)
                     error.attempts = ()  # They can't be stored, and the agent would read them in a replay.
