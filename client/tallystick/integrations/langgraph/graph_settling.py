@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
@@ -17,9 +18,8 @@ if TYPE_CHECKING:
     from tallystick.integrations.langgraph.graph_tasks import Part
 
 _LOOK_AGAIN_S: Final = 0.5
-_LOOK_AT_THREADS_S: Final = 0.05
 _SETTLE_S: Final = 60.0
-"""How long an error or interrupt waits for the work beside it."""
+"""How long an error or interrupt waits for the work beside it. A tool in an interrupted node has only its timeout."""
 
 
 class Settling(BaseCallbackHandler):
@@ -40,6 +40,12 @@ class Settling(BaseCallbackHandler):
     ) -> None:
         self._execution, self._parts, self._open = execution, parts, open_parts
         self._chains, self._subgraphs = chains, subgraphs
+        self._part_has_ended = asyncio.Event()
+
+    def note_end(self) -> None:
+        """Record that a part has ended. Call it on the run's event loop."""
+        self._part_has_ended.set()
+        self._part_has_ended.clear()
 
     async def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         await self._settle_subgraphs(run_id, error)
@@ -59,22 +65,22 @@ class Settling(BaseCallbackHandler):
             waits, now_s = self._execution.suspension.waits, self._execution.run.loop.time
             # A call that waits for a permit may get it from the work that finishes here, and would then be cut off.
             earlier, until_s = {each for each in waits if not each.is_at_limit}, now_s() + _SETTLE_S
-            while now_s() < until_s:
-                lasting = [each for each in waits if each.question or each in earlier]
+            while True:
+                is_patient = now_s() < until_s
+                lasting = [each for each in waits if each.question or each in earlier or not is_patient]
                 busy = {task for scope, task in runners.items() if not (task.done() or only_waits(scope, lasting))}
-                if busy:
+                if busy and is_patient:
                     await asyncio.wait(busy, timeout=_LOOK_AGAIN_S)
-                elif isinstance(error, GraphInterrupt) and self._has_busy_thread(part, lasting):
-                    await asyncio.sleep(_LOOK_AT_THREADS_S)
+                elif isinstance(error, GraphInterrupt) and self._has_busy_tool(part, busy, lasting):
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(self._part_has_ended.wait(), _LOOK_AGAIN_S)
                 else:
                     break
 
-    def _has_busy_thread(self, part: Part, waits: list[Wait]) -> bool:
-        """Return whether a blocking tool of a task is at work. If it interrupts too, it could take another's answer."""
-        calls = filter(None, map(self._open.get, [*part.inner]))
-        return any(
-            each.label.startswith("tool/") and not (each.runner or only_waits(each.scope, waits)) for each in calls
-        )
+    def _has_busy_tool(self, part: Part, busy: set[asyncio.Task[Any]], waits: list[Wait]) -> bool:
+        """Return whether a tool of a task is at work. If it interrupts too, it could take another's answer."""
+        tools = (each for each in map(self._open.get, [*part.inner]) if each and each.label.startswith("tool/"))
+        return any(each.runner in busy if each.runner else not only_waits(each.scope, waits) for each in tools)
 
     async def _settle_subgraphs(self, run_id: UUID, error: BaseException) -> None:
         """Let the subgraphs of a task or tool end before it does. `gather` leaves them running when one raises."""

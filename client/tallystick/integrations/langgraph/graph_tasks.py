@@ -726,6 +726,7 @@ class GraphTasks(BaseCallbackHandler):
         def end() -> None:
             self._finish_counting(part, error)
             suspension.count_call(part.outer, -1)
+            self.settling.note_end()
             if is_cancel:
                 self.settling.cancel_subgraphs(part)
                 self._execution.waits.cuts.end_waits(scope, is_cut=True)
