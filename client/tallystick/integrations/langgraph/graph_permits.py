@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
+from weakref import WeakKeyDictionary
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.tracers.context import register_configure_hook
@@ -48,6 +49,7 @@ class GraphPermits(BaseCallbackHandler):
         self._permits = cast("Permits", permits_of(run))
         self._wanted: dict[UUID, _Wanted] = {}
         self._of_scope: dict[Scope, Permit] = {}
+        self._on_loops: WeakKeyDictionary[asyncio.AbstractEventLoop, set[UUID]] = WeakKeyDictionary()
         self._streams = OpenStreams()
 
     @contextmanager
@@ -75,14 +77,14 @@ class GraphPermits(BaseCallbackHandler):
     ) -> None:
         """Record that a call needs a permit. A thread waits here, since LangChain would ignore a coroutine's error."""
         key, units = limit.key_and_units({})
-        permit = Permit(self._permits, limit.limit, key, units, scope.inside, around=self.around(scope))
+        around, streams, loop = self.around(scope), self._of_streams(caller), running_loop()
+        permit = Permit(self._permits, limit.limit, key, units, scope.inside, around=around, streams=streams)
         self._of_scope[scope], permit.can_move, permit.is_shared = permit, can_move, True
-        permit.streams, loop = self._of_streams(caller), running_loop()
         # A node may have its own event loop, whose other calls couldn't end if this one blocked it.
-        may_block = loop is None or (
-            loop is not self._run.loop and all(each.loop is not loop for each in [*self._wanted.values()])
-        )
+        may_block = loop is None or not (loop is self._run.loop or self._on_loops.get(loop))
         self._wanted[run_id] = _Wanted(permit, scope, on_taken, loop)
+        if loop:
+            self._on_loops.setdefault(loop, set()).add(run_id)
         if may_block:
             run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._take(run_id))
 
@@ -118,6 +120,8 @@ class GraphPermits(BaseCallbackHandler):
             jobs.pop().add_done_callback(try_again)
         elif wanted:
             del self._wanted[run_id], self._of_scope[wanted.scope]
+            if wanted.loop:
+                self._on_loops[wanted.loop].remove(run_id)
             self._permits.release(wanted.permit)
 
     async def wait_for_threads(self) -> None:
