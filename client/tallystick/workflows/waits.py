@@ -172,9 +172,11 @@ class Waits:
             async def came() -> int:
                 return unix_ms
 
-            await self.recorded(
-                SLEEP, identity, None, lambda wait: self.waiting(replace(wait, until_unix_ms=unix_ms)), came
-            )
+            async def look(wait: Wait) -> None:
+                await self._replay.outdated.sleep_begins(wait.call)
+                await self.waiting(replace(wait, until_unix_ms=unix_ms))
+
+            await self.recorded(SLEEP, identity, None, look, came)
         else:  # The duration is no part of its identity, so code may compute it from the clock or draw it at random.
             await self.recorded(SLEEP, key, milliseconds("until", until) / 1000, self.waiting)
 

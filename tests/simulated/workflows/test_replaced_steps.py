@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 
@@ -264,13 +265,14 @@ async def test_a_run_warns_if_its_result_may_contradict_an_effect(cluster, clien
 
 
 @tallystick.workflow(strict=True)
-async def announces(agent, when):
+async def announces(agent, when, is_until):
+    end = await agent.now() + timedelta(seconds=600)
     if when == "before the step":
         await tallystick.emit("Writing.")
     draft = await write(prompt())
     if when == "before the wait":
         await tallystick.emit(draft)
-    await agent.sleep(600)
+    await agent.sleep(end if is_until else 600)
     if when == "after the wait":
         await tallystick.emit(draft)
         await agent.sleep(1)
@@ -279,10 +281,11 @@ async def announces(agent, when):
 
 @pytest.mark.parametrize("when", ["before the step", "before the wait", "after the wait"])
 @pytest.mark.parametrize("changed", ["new prompt", "old and longer prompt"])
+@pytest.mark.parametrize("is_until", [False, True])
 @simulated()
-async def test_a_run_warns_if_an_effect_may_contradict_its_earlier_output(cluster, client, when, changed):
+async def test_a_run_warns_if_an_effect_may_contradict_its_earlier_output(cluster, client, when, changed, is_until):
     async with client.worker(announces):
-        run = await waiting(client, announces, when)
+        run = await waiting(client, announces, when, is_until)
         happened.append(changed)
         await run.result(timeout_s=6000)
     is_due = when == "before the wait" and sent() == ["new"]

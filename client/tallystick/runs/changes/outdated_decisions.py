@@ -20,7 +20,7 @@ from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.changes.lost_questions import SkippedQuestions
 from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement
 from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, RESULT, RESULTS, WAIT_FOR, function_in, stored_label
-from tallystick.runs.notes import DIVERGED, REPLACED, WAIT
+from tallystick.runs.notes import BEGUN, DIVERGED, REPLACED, WAIT
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
@@ -48,7 +48,7 @@ class OutdatedDecisions:
         """The stored effects that the code has asked for since a step may have been replaced."""
         self._seqs_after_output: list[int] = []
         """Where calls began that have followed output since then. Their executions have emitted at that place too."""
-        self._has_emitted = False
+        self._has_emitted = self._has_any_output = False
         self._effects_at_cleanup = 0
         self._has_message = self._has_awaited_others = False
         self._asked_seqs: set[int] = set()
@@ -69,12 +69,21 @@ class OutdatedDecisions:
             self._has_awaited_others |= call.label in _AWAITS_OTHERS
             if self._replay.is_effect(call) and (stored := self._stored.get(call.name)):
                 self._effects.append(stored)
-            elif self._has_emitted and (begun := self._notes.get(WAIT, call.key) or self._stored.get(call.name)):
-                self._seqs_after_output.append(begun.seq)
+            elif self._has_emitted:
+                note = self._notes.get(WAIT, call.key) or self._notes.get(BEGUN, _sleep_key(call.name))
+                if begun := note or self._stored.get(call.name):
+                    self._seqs_after_output.append(begun.seq)
 
     def code_emits(self, root: Scope) -> None:
         """Record that the workflow's own code emits a value. Any thread may call this."""
+        self._has_any_output = True
         self._has_emitted = self._has_emitted or self._steps.count_suspects(root) > 0
+
+    async def sleep_begins(self, name: str) -> None:
+        """Note that a sleep until a given time has followed output, since that sleep stores no deadline."""
+        if self._has_any_output and not self._notes.get(BEGUN, key := _sleep_key(name)):
+            self._notes.add(BEGUN, key, {})
+            await self._notes.write()
 
     def add_reply(self, asked_seq: int) -> None:
         """Record that a question has ended with a no, a stored text or a timeout. Even these can allow an effect."""
@@ -402,6 +411,10 @@ class OutdatedDecisions:
                 "With identified_by, a step keeps its result when its other arguments change"
             )
         return decision
+
+
+def _sleep_key(name: str) -> str:
+    return digest_of(["sleep after output", name])
 
 
 def _is_in_turn(scope: Scope) -> bool:
