@@ -35,8 +35,9 @@ def is_transient(error: BaseException) -> bool:
     408, 425, 429 and 5xx, except 501 and 505. It is false for all other errors, such as a 400 or a bug in the step.
 
     It knows the errors of `openai`, `anthropic`, `httpx`, `requests`, `aiohttp` and `urllib`, others that have a
-    `status_code`, and errors that were raised `from` one of these. If you stream from OpenAI's Responses API, retry a
-    `RuntimeError` too, since `get_final_response` raises that for any stream that isn't complete.
+    `status_code`, and errors that were raised `from` one of these. It doesn't know the `RuntimeError` with which
+    `get_final_response` of OpenAI's Responses API refuses an incomplete stream. If you retry that error too, a reply
+    that has reached the token limit is also requested again.
 
     Example:
         @tallystick.step(retry_on=tallystick.is_transient)
