@@ -81,3 +81,53 @@ async def check_result_after_deadline(endpoints, namespace, turn, *, then_waits)
         (warning,) = (await run.info()).warnings
     assert "the tool 'pay' has finished after its turn was cut off" in warning
     return warning
+
+
+async def check_result_beside_error(folder, turn, *, is_caught):
+    """`turn(agent, ship, book)` calls both tools at once. The first fails while the second is at work."""
+    has_begun, may_end, calls, turns = threading.Event(), threading.Event(), [], []
+
+    def ship() -> str:
+        """Ship the order."""
+        assert has_begun.wait(WITHIN_S)
+        calls.append("ship")
+        if calls.count("ship") == 1:
+            raise ConnectionError("down")
+        return "shipped"
+
+    def book() -> str:
+        """Book the order."""
+        calls.append("book")
+        has_begun.set()
+        assert may_end.wait(WITHIN_S)
+        return "booked"
+
+    @tallystick.step
+    async def apologize(effect_key):
+        calls.append("apologize")
+
+    async def try_turn(agent):
+        try:
+            return await turn(agent, ship, book)
+        finally:
+            turns.append(agent.name)
+            may_end.set()
+
+    @tallystick.workflow(strict=True)
+    async def order(agent, is_caught):
+        try:
+            return await try_turn(agent)
+        except Exception:
+            if not is_caught:
+                raise
+        await agent.receive()
+        await apologize()
+        return "failed"
+
+    async with tallystick.connect(folder / "agents") as client, client.worker(order):
+        run = await (ann := client.agent("ann")).start(order, is_caught)
+        await has_status(run, "waiting" if is_caught else "failed")
+        await (ann.send("go on") if is_caught else run.retry())
+        assert await run.result(timeout_s=WITHIN_S) == ("failed" if is_caught else "booked shipped")
+        assert (calls, len(turns)) == (["book", "ship", "apologize" if is_caught else "ship"], 2)
+        assert sum("only a retry of that turn gets its result" in each for each in (await run.info()).warnings) == 1

@@ -22,7 +22,7 @@ from tests.integrations import durable_scenario as scenario
 from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
-from tests.integrations.late_results import check_late_result, check_result_after_deadline
+from tests.integrations.late_results import check_late_result, check_result_after_deadline, check_result_beside_error
 from tests.integrations.loop_checks import (
     ENDINGS,
     PROGRAM,
@@ -737,6 +737,23 @@ async def paying(agent, pay):
 @pytest.mark.parametrize("then_waits", [False, True])
 async def test_a_blocking_tool_that_outlasts_a_deadline_leaves_a_warning(endpoints, namespace, then_waits):
     assert "paid" in await check_result_after_deadline(endpoints, namespace, paying, then_waits=then_waits)
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+async def test_a_blocking_tool_keeps_its_result_if_the_tool_beside_it_fails(tmp_path, is_caught):
+    class Ordering(ScenarioModel):
+        async def get_response(self, **call):
+            results = sorted(each["output"] for each in call["input"] if "output" in each)
+            calls = [function_call(name, {}, call_id=name) for name in ("ship", "book")]
+            return await ScriptedModel([[assistant_message(" ".join(results))] if results else calls]).get_response(
+                **call
+            )
+
+    async def ordering(_agent, ship, book):
+        tools = [function_tool(each, failure_error_function=None) for each in (ship, book)]
+        return await answer(Agent(name="bot", model=Ordering(), tools=tools))
+
+    await check_result_beside_error(tmp_path, ordering, is_caught=is_caught)
 
 
 async def test_a_blocking_tool_that_outlasts_a_cancel_keeps_its_result(endpoints, namespace):

@@ -1,6 +1,7 @@
 """Cancelled turns. Without a stream, Pydantic AI runs tools in other tasks, which get the cancel after its hooks."""
 
 import asyncio
+import threading
 from functools import partial
 
 import pytest
@@ -8,13 +9,14 @@ from pydantic_ai import Agent, ModelResponse, TextPart, ThinkingPart, ToolCallPa
 from pydantic_ai.models.function import FunctionModel
 
 import tallystick
-from tallystick.integrations.pydantic_ai import TallystickConversationStore
+from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
-from tests.integrations.late_results import check_late_result
+from tests.integrations.late_results import check_late_result, check_result_beside_error
 from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status
+from tests.wait import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 turn = partial(test_durable.TestScenario().saved_turn, stream=False)
@@ -23,6 +25,59 @@ conversation = test_durable.TestScenario().conversation
 
 async def test_a_blocking_tool_keeps_its_result(endpoints, namespace):
     await check_late_result(endpoints, namespace, lambda agent, pay: turn(agent, "fail", pay), conversation)
+
+
+async def ordering(_agent, ship, book):
+    def respond(messages, _info):
+        results = sorted(each.content for each in messages[-1].parts if each.part_kind == "tool-return")
+        return ModelResponse([TextPart(" ".join(results))] if results else [ToolCallPart("ship"), ToolCallPart("book")])
+
+    bot = Agent(FunctionModel(respond), name="bot", tools=[ship, book], capabilities=[TallystickDurability()])
+    return (await bot.run("Go.")).output
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+async def test_a_blocking_tool_keeps_its_result_if_the_tool_beside_it_fails(tmp_path, is_caught):
+    await check_result_beside_error(tmp_path, ordering, is_caught=is_caught)
+
+
+async def test_a_late_result_leaves_the_call_to_the_next_attempt_of_a_step(tmp_path):
+    calls, has_begun, is_repeated, has_warning = [], threading.Event(), threading.Event(), threading.Event()
+
+    def ship() -> str:
+        assert has_begun.wait(WITHIN_S)
+        calls.append("ship")
+        if calls.count("ship") == 1:
+            raise ConnectionError("down")
+        return "shipped"
+
+    def book() -> str:
+        if has_begun.is_set():
+            is_repeated.set()
+            assert has_warning.wait(WITHIN_S)
+        has_begun.set()
+        assert is_repeated.wait(WITHIN_S)
+        return "booked"
+
+    @tallystick.step(attempts=2, backoff=0.01)
+    async def delegate():
+        try:
+            return await ordering(None, ship, book)
+        except ConnectionError:
+            raise RuntimeError("Try again.") from None
+
+    @tallystick.workflow(strict=True)
+    async def order(_agent):
+        return await delegate()
+
+    async def warnings():
+        return [each for each in (await run.info()).warnings if "A retry may repeat it too" in each]
+
+    async with tallystick.connect(tmp_path / "agents") as client, client.worker(order):
+        run = await client.agent("ann").start(order)
+        await until(warnings)
+        has_warning.set()
+        assert await run.result(timeout_s=WITHIN_S) == "booked shipped"
 
 
 def test_a_wait_for_a_permit_is_not_taken_for_an_error():

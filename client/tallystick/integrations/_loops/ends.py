@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from itertools import chain, islice
 from typing import Final
@@ -23,6 +23,9 @@ from tallystick.workflows.execution import Execution, execution_of
 
 _LATE_CANCEL_S: Final = 60.0
 """A cancel may come this much later in a replay. After that the call is made, since the code may have changed."""
+
+_CLOSING_S: Final = 5.0
+"""How long a framework may take to end its loop after it has cancelled the calls beside a failed one."""
 
 _OVERTAKEN_CALLS: Final = 32
 """A loop notes at most this many of the calls that are still open at its end, the oldest first."""
@@ -124,6 +127,7 @@ class LoopEnd:
         self._scope, self._began_s = scope, scope.run.loop.time()
         self._notes, self._execution = scope.run.replay.notes, execution_of(scope)
         self._unfinished: dict[str, str] = {}
+        self._has_failed_call, self._has_failed, self._closed = False, False, asyncio.Event()
         for note in _cut_calls.pop(scope, ()):  # This loop may build on those cuts, so they now hold in a retry too.
             if note.value["retries"] is not None:
                 self._notes.replace(BEGUN, note.key, {**note.value, "retries": None})
@@ -151,8 +155,18 @@ class LoopEnd:
             raise
         except Exception:
             self._unfinished.pop(name, None)
+            self._has_failed_call = True
             raise
         self._unfinished.pop(name, None)
+
+    async def is_cut_by_error(self, name: str) -> bool:
+        """Return whether an error of the loop has cut off this call. Only a retry would then get its result."""
+        if self._scope.inside:  # The next attempt of that step or tool may already be making the call again.
+            return False
+        if self._has_failed_call:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._closed.wait(), _CLOSING_S)
+        return self._has_failed and name in self._unfinished
 
     def is_made_again(self, name: str) -> bool:
         """Return whether a retry has dropped the rejected result of this call."""
@@ -171,6 +185,8 @@ class LoopEnd:
     def close(self, error: BaseException | None) -> None:
         """Remember the unfinished calls, unless the whole execution is being stopped."""
         scope, execution, retries = self._scope, self._execution, None
+        self._has_failed = isinstance(error, Exception)
+        self._closed.set()
         if not self._unfinished or (execution and execution.suspension.over.done()):
             return
         if not isinstance(error, Exception | None):  # Its caller gets another error, so a retry forgets these calls.

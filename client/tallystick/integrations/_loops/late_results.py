@@ -1,7 +1,7 @@
 """Keep the results and answers that come too late for a turn.
 
-If a blocking tool finishes after the run's cancel, its result is stored, as that of a blocking step is. After a
-deadline, the code has continued without it, and a replay has to do the same. So the run gets a warning instead.
+If a blocking tool finishes after the run's cancel or its turn's error, its result is stored, as that of a blocking step
+is. After a deadline, the code has continued without it, and a replay has to do the same. So the run gets a warning.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util.shield import shield
 from tallystick.errors import NotFound
+from tallystick.integrations._loops.ends import LoopEnd
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.log import returning
 from tallystick.runs.notes import BEGUN
@@ -50,7 +51,13 @@ async def collect_outcomes(scope: Scope, calls: Mapping[str, OpenCall]) -> None:
 
 
 async def call_blocking(
-    scope: Scope, label: str, body: Callable[[], Awaitable[Any]], on_late: Callable[[Any], None], cut: asyncio.Event
+    scope: Scope,
+    label: str,
+    body: Callable[[], Awaitable[Any]],
+    *,
+    on_late: Callable[[Any], None],
+    cut: asyncio.Event,
+    end: LoopEnd,
 ) -> Any:
     """Make one attempt at a tool. The caller gets a cancel at once, and the run's cleanup waits for the late result.
 
@@ -61,17 +68,24 @@ async def call_blocking(
         return await body()
     cancellation, replay, task = execution.cancellation, scope.run.replay, asyncio.ensure_future(body())
 
-    async def store() -> None:
+    async def store() -> JSON:
         result = await task
         await execution.suspension.check_not_over()
-        await replay.notes.write()  # They tell a replay that the code has got the cancel, and not this result.
+        await (
+            replay.notes.write()
+        )  # They tell a replay that the code has got the cancel or the error, and not this result.
         cause = Origin(outer=",".join(each.id for each in scope.chain[1:-1])).cause
-        on_late(await replay.log.step(scope.inside, returning(result), repeats=True, cause=cause))
+        return await replay.log.step(scope.inside, returning(result), repeats=True, cause=cause)
 
-    async def warn() -> None:
-        stored = await task
+    async def after_cancel() -> None:
+        on_late(await store())
+
+    async def after_cut() -> None:
+        result = await task
         if cut.is_set():
-            await warn_of_late_end(scope, label, stored)
+            if is_kept := await end.is_cut_by_error(scope.inside):
+                await store()
+            await warn_of_late_end(scope, label, result, is_kept=is_kept)
 
     try:
         return await shield(task)
@@ -79,7 +93,7 @@ async def call_blocking(
         thread = cancellation.open_job(scope.inside)
         if not execution.suspension.over.done() and (task.done() or (thread and thread.running())):
             with outside_runs():
-                as_job(scope, store() if cancellation.is_delivered else warn())
+                as_job(scope, after_cancel() if cancellation.is_delivered else after_cut())
             keep_worker(scope)
         else:
             task.cancel()
@@ -121,13 +135,15 @@ def keep_worker(scope: Scope) -> None:
     scope.run.loop.create_task(wait(), context=Context())
 
 
-async def warn_of_late_end(scope: Scope, label: str, outcome: JSON = None) -> None:
+async def warn_of_late_end(scope: Scope, label: str, outcome: JSON = None, *, is_kept: bool = False) -> None:
     """Warn that a tool has finished after its call was cut off. Only the stored warning shows the outcome."""
     replay, execution = scope.run.replay, execution_of(scope)
-    warn_once(
-        text := f"the tool {label.removeprefix('tool/')!r} has finished after its turn was cut off, so the model "
-        "lacks its result and may ask for it again. Check its effect"
-    )
+    text = f"the tool {label.removeprefix('tool/')!r} has finished after its turn was cut off, so "
+    if is_kept:
+        text += "only a retry of that turn gets its result. In any other turn, the model may ask for it again"
+    else:
+        text += "the model lacks its result and may ask for it again. A retry may repeat it too, so check its effect"
+    warn_once(text)
     if execution and not execution.suspension.over.done():
         shown = "" if outcome is None else f" ({preview_of({'outcome': outcome}, replay.guard)})"
         replay.notes.add_warning(digest_of(["late end", scope.id]), text + shown)

@@ -210,7 +210,7 @@ class Loop:
             watching = watching_calls(outer, label, has_limit=has_limit) if is_tool else nullcontext()
             with execution.waits.cuts.following(_scope()) if execution else nullcontext(), watching:
                 if on_outcome and is_blocking:
-                    work = partial(call_blocking, _scope(), label, work, on_outcome, cut)
+                    work = partial(call_blocking, _scope(), label, work, on_late=on_outcome, cut=cut, end=end)
                 result = await work()
             if execution:
                 execution.waits.check_has_permit(_scope(), label)
