@@ -158,7 +158,8 @@ class RunCheck:
 
     def __str__(self) -> str:
         effects, unchecked = _counted(self.may_repeat), _counted(self.unchecked)
-        unchecked = unchecked and f"{unchecked} could not be checked, since the check stops at new and unfinished calls"
+        if unchecked:
+            unchecked += " could not be checked, since the check stops earlier, at a call that is new or unfinished"
         new_call = self.new_call and f"its first new call is {self.new_call}"
         found = "; ".join(filter(None, (self.problem, new_call, effects and f"{effects} may be repeated", unchecked)))
         return f"run {self.id} of agent {self.agent} ({self.workflow}): {found or 'unchanged'}"
