@@ -739,6 +739,41 @@ async def test_a_blocking_tool_that_outlasts_a_deadline_leaves_a_warning(endpoin
     assert "paid" in await check_result_after_deadline(endpoints, namespace, paying, then_waits=then_waits)
 
 
+@pytest.mark.parametrize("has_session", [False, True])
+def test_a_retry_repeats_a_failed_tool_although_another_began_after_its_error(has_session, caplog):
+    calls = []
+
+    async def mail() -> None:
+        calls.append("mail")
+
+    async def ship() -> None:
+        calls.append("ship")
+        if calls.count("ship") == 1:
+            raise ConnectionError("down")
+
+    async def book() -> None:
+        await asyncio.sleep(1)
+
+    async def body(agent):
+        session = TallystickSessions(agent.client).session(agent.name) if has_session else None
+        return await answer(Agent(name="bot", model=model, tools=tools), session=session)
+
+    async def retrying(_cluster, client):
+        async with client.worker(replayed):
+            await has_status(run := await client.agent("ann").start(replayed), "failed")
+            await run.retry()
+            assert await run.result(timeout_s=60) == "ok"
+
+    tools = [function_tool(each, failure_error_function=None) for each in (mail, ship, book)]
+    model = ScriptedModel(
+        [[function_call(each.name, {}, call_id=each.name) for each in tools], [assistant_message("ok")]]
+    )
+    PROGRAM["body"] = body
+    scenario.simulate(retrying)
+    assert calls == ["mail", "ship", "ship"]
+    assert "its model continues" not in caplog.text
+
+
 @pytest.mark.parametrize("is_caught", [False, True])
 async def test_a_blocking_tool_keeps_its_result_if_the_tool_beside_it_fails(tmp_path, is_caught):
     class Ordering(ScenarioModel):

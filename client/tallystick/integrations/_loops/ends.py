@@ -202,8 +202,11 @@ class LoopEnd:
         self._forget_with(error, notes)
 
     def _forget_with(self, error: BaseException | None, notes: list[Note]) -> None:
+        failures = self._scope.failures
         if notes and isinstance(error, Exception):
-            self._scope.failures.add(error, notes, is_waiting=False)
+            # A framework's wrapper must not count as a second failure, which a retry would take for a fallback's.
+            failed = next((each for each in (error, error.__cause__) if each and failures.is_of_calls(each)), error)
+            failures.add(failed, notes, is_waiting=False)
 
     def _note(self, topic: str, name: str) -> Note | None:
         return self._notes.get(BEGUN, digest_of([topic, name]))

@@ -350,12 +350,13 @@ class DurableCopies:
                 raise refusal
             if retry.pause_s(error, failed, Random(0)) is not None:
                 raise error
-            if scope := self.loop.scope:  # Only the SDK's traces would show it.
-                line = error_line(error, scope.run.replay.guard)
-                logger.warning("tool %s of agent %r failed (%s), and its model continues", tool.name, agent.name, line)
-            return await maybe_invoke_function_tool_failure_error_function(
+            output = await maybe_invoke_function_tool_failure_error_function(
                 function_tool=tool, context=context, error=error
             )
+            if output is not None and (scope := self.loop.scope):  # Only the SDK's traces would show it.
+                line = error_line(error, scope.run.replay.guard)
+                logger.warning("tool %s of agent %r failed (%s), and its model continues", tool.name, agent.name, line)
+            return output
 
         async def attempt() -> object:
             nonlocal spent
