@@ -92,7 +92,10 @@ class TurnThread:
             return ""
         owner = await self._owner()
         if last_owner != owner and last_owner.startswith(f"{name} "):
-            raise Conflict(f"a deleted agent has left thread {thread_id!r}. Call the saver's delete_thread, then retry")
+            raise Conflict(
+                f"a deleted agent has left thread {thread_id!r}, which may be another person's conversation. To begin "
+                f"a new one, await TallystickSaver(client).adelete_thread({thread_id!r}), and then retry the run"
+            )
         if self._is_default and (other := last_owner.rpartition(" ")[0]) not in ("", name):
             raise Invalid(
                 f"the default thread {thread_id!r} has the conversation of the agent {other!r}, because a key is equal "

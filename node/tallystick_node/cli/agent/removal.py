@@ -30,6 +30,9 @@ def delete(
     All their data goes with them, also what `once_per` remembers. An agent with a lease, a kept run, a schedule, an
     unread message, an open question or a pin is not idle. The agents of claims and integrations stay too. If only
     0.3.0 or older has used an integration with a prefix of your own, pass that prefix as --skip.
+
+    If an earlier release has copied an agent, or you have deleted a copy's newest checkpoint, the copy's age counts
+    from its newest entry.
     """
     if name is None and prefix and idle_s:
         from tallystick_node.cli.agent.idle import delete_idle
