@@ -93,6 +93,20 @@ class Redaction:
         """Return a text without secrets."""
         return _Pass(self._needles, self._kinds).text(text)
 
+    def spans(self, text: str) -> list[tuple[int, int]]:
+        """Return where each resolved value in a text starts and ends."""
+        return [(each.start, each.end) for each in _Pass(self._needles, kinds=False).find(text)]
+
+    def unfinished_at(self, text: str, least_chars: int) -> int:
+        """Return where a text ends in at least so many first characters of a resolved value, or else its length."""
+        found = len(text)
+        for value in (each.text for each in self._needles):
+            start = text.find(head := value[:least_chars], max(0, len(text) - len(value) + 1))
+            while start >= 0 and not value.startswith(text[start:]):
+                start = text.find(head, start + 1)
+            found = found if start < 0 else min(found, start)
+        return found
+
     def key(self, key: str) -> str:
         """Return the key of an object without secrets."""
         return _Pass(self._needles, self._kinds).key(key)
@@ -155,11 +169,11 @@ class _Pass:
         return {self.key(key) if isinstance(key, str) else key: self.value(item) for key, item in value.items()}
 
     def text(self, text: str) -> str:
-        return _replaced(text, self._find(text))
+        return _replaced(text, self.find(text))
 
     def key(self, key: str) -> str:
         """Add a digest to the name of a kind, so that different keys stay different."""
-        found = self._find(key)
+        found = self.find(key)
         for index, each in enumerate(found):
             if each.mark.startswith(REDACTED_START):
                 digest = hashlib.sha256(key[each.start : each.end].encode()).hexdigest()[:8]
@@ -167,7 +181,7 @@ class _Pass:
         return _replaced(key, found)
 
     def _string(self, text: str) -> object:
-        found = self._find(text)
+        found = self.find(text)
         if len(found) == 1 and found[0].whole is not None and not self.keep_types:
             rest = text[: found[0].start] + text[found[0].end :]
             if not rest or (rest.isspace() and REDACTED in found[0].whole):
@@ -177,11 +191,11 @@ class _Pass:
     def _binary(self, data: bytes) -> bytes:
         """Keep the length, which formats such as MessagePack store before each string."""
         text = data.decode("latin-1")
-        found = self._find(text, is_binary=True)
+        found = self.find(text, is_binary=True)
         fitted = [each._replace(mark=_fitted(each.mark, each.end - each.start)) for each in found]
         return _replaced(text, fitted).encode("latin-1")
 
-    def _find(self, text: str, *, is_binary: bool = False) -> list[_Found]:
+    def find(self, text: str, *, is_binary: bool = False) -> list[_Found]:
         """Return the secrets of a text in order. Of overlapping ones, the first and then the longest counts."""
         found = list(self._candidates(text, is_binary)) if len(text) >= MIN_CHARS else []
         if found and (MARK_START in text or REDACTED_START in text):

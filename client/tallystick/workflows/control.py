@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager, asynccontextmanager, contextmanag
 from typing import Final, cast
 from weakref import WeakSet
 
-from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
@@ -228,8 +227,7 @@ class WorkflowControl:
         scope.run.check_running()
         if kind == workflow_pb2.OUTPUT_KIND_VALUE and scope.inside:
             self._cancellation.raise_in_thread(scope.inside)
-        text = self._store.values.text(to_json(value))
-        self._output.add(scope, kind, text)
+        self._output.add(scope, kind, value)
         if kind == workflow_pb2.OUTPUT_KIND_VALUE and not scope.inside:
             scope.run.replay.outdated.code_emits(scope.chain[0])
         is_new_cleanup = self._cancellation.is_delivered and not self._cancellation.is_replaying

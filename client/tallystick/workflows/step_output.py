@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import threading
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
 import orjson
 
+from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.identity import function_in
 from tallystick.runs.log import AgentLog
 from tallystick.runs.scope import Scope
+from tallystick.secrets.streams import TextStream
 from tallystick.v1.workflow_pb2 import OUTPUT_KIND_RESET, OUTPUT_KIND_VALUE, OutputEvent, OutputKind, RunInfo
 from tallystick.workflows.budgets import uncounted_warnings
 from tallystick.workflows.output import Output
@@ -43,11 +46,37 @@ class StepOutput:
         self._reported: WeakKeyDictionary[Scope, set[str]] = WeakKeyDictionary()
         """Under a budget, the figures of each attempt at an outermost step, including those of the calls in it."""
         self._earlier: WeakKeyDictionary[Scope, list[OutputEvent]] = WeakKeyDictionary()
+        self._streams: WeakKeyDictionary[Scope, TextStream] = WeakKeyDictionary()
+        self._streaming = threading.RLock()
 
-    def add(self, scope: Scope, kind: OutputKind.ValueType, text: bytes) -> None:
+    def add(self, scope: Scope, kind: OutputKind.ValueType, value: object) -> None:
         """Add an event. Any thread may call this."""
+        text = self._store.values.text(to_json(value))
         if scope.inside and not scope.attempt:  # It is the effect of `agent.step`.
             self.begin_attempt(scope, int(self._stored.has_run_before))
+        if not (scope.inside and kind == OUTPUT_KIND_VALUE and (guard := scope.run.replay.guard)):
+            self._add(scope, kind, text)
+            return
+        with self._streaming:
+            for outer in scope.chain[1:-1]:
+                self.end_text(outer)
+            if isinstance(value, str):
+                self._add_pieces(scope, self._streams.setdefault(scope, TextStream(guard.redaction)).add(value))
+            else:
+                self.end_text(scope)
+                self._add(scope, kind, text)
+
+    def end_text(self, scope: Scope) -> None:
+        """Add the text that an attempt has held back, because it might have been the beginning of a secret."""
+        with self._streaming:
+            if stream := self._streams.pop(scope, None):
+                self._add_pieces(scope, stream.end())
+
+    def _add_pieces(self, scope: Scope, pieces: list[str]) -> None:
+        for piece in pieces:
+            self._add(scope, OUTPUT_KIND_VALUE, self._store.values.text(piece))
+
+    def _add(self, scope: Scope, kind: OutputKind.ValueType, text: bytes) -> None:
         if not scope.inside:  # The node knows it by this name if an earlier execution has emitted it.
             digest = digest_of([kind, text.decode()])
             step = f"{digest}:{scope.counts.next(digest)}"
@@ -89,6 +118,7 @@ class StepOutput:
 
     async def flush(self, scope: Scope) -> None:
         """Store the output of a step before its result, since a kept step emits nothing again."""
+        self.end_text(scope)
         if scope.attempt > 1:
             await self._withdraw_skipped(scope)
         await self._output.flush()

@@ -56,3 +56,20 @@ async def test_a_run_warns_if_its_graph_loses_or_stores_a_secret(
     graph = builder.compile(new_saver() if has_own_saver else None)
     warnings = await run_with_secret(endpoints, namespace, monkeypatch, lambda agent: run_graph(agent, graph, {}))
     assert [warning in each for each in warnings] == [True] * bool(warning)
+
+
+async def test_a_secret_in_a_stream_is_redacted_and_text_that_only_begins_like_it_stays(
+    endpoints, namespace, monkeypatch
+):
+    def answer(_state):
+        for token in ("Use ", VALUE[:9], VALUE[9:], " or ", VALUE[:7]):
+            tallystick.emit(token)
+
+    async def body(agent):
+        await run_graph(agent, StateGraph(MessagesState).add_node(answer).add_edge(START, "answer").compile(), {})
+
+    await run_with_secret(endpoints, namespace, monkeypatch, body)
+    async with tallystick.connect(endpoints, namespace=namespace) as client:
+        (info,) = [each async for each in client.runs()]
+        values = [each.value async for each in client.agent("ann").get_run(info.id).output() if each.kind == "value"]
+    assert values == ["Use ", {"$secret": "env:CRM_KEY"}, " or ", VALUE[:7]]

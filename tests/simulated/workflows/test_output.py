@@ -8,6 +8,7 @@ import pytest
 
 import tallystick
 from tallystick import Compacted, Invalid, QuotaExceeded
+from tallystick.secrets import Env
 from tallystick.workflows import output
 from tallystick.workflows.store import WorkflowStore
 from tallystick_node.core import limits
@@ -168,3 +169,25 @@ async def test_the_output_of_a_step_is_stored_before_its_result(cluster, client,
         await has_happened("said")
     async with client.worker(killed_after_last_word):
         assert await output_of(run) == [("value", "last"), ("end", "done")]
+
+
+@tallystick.step
+async def stream(tokens):
+    for token in tokens:
+        await tallystick.emit(token)
+
+
+@tallystick.workflow
+async def streams(_agent, tokens):
+    await stream(tokens)
+
+
+@simulated()
+async def test_a_secret_that_is_spread_over_tokens_is_not_stored(cluster, client, monkeypatch):
+    monkeypatch.setenv("CRM_KEY", "an-example-of-a-key")
+    async with cluster.connect(secrets=[Env("CRM_*")]) as guarded, guarded.worker(streams):
+        await guarded.secrets.resolve({"$secret": "env:CRM_KEY"})
+        run = await client.agent("a").start(streams, ["Use", " an-ex", "ample-of", "-a-key", " an-e", 7, " an-exam"])
+        await run.result(timeout_s=60)
+    shown = [value for kind, value in await output_of(run) if kind == "value"]
+    assert shown == ["Use", " {{secret:env:CRM_KEY}}", " an-e", 7, " an-exam"]

@@ -18,6 +18,7 @@ async def replace_texts(loop: Loop, scope: Scope, texts: dict[str, str]) -> None
         for name, text in texts.items():
             with (call := Scope(scope.run, name)).entered():
                 loop.emit(text)  # The first value of an attempt withdraws the earlier ones.
+            execution.control.output.end_text(call)
             if not text:
                 execution.control.output.begin_attempt(call, 1)
         await execution.control.output.flush_all()

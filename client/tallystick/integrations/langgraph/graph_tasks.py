@@ -758,6 +758,8 @@ class GraphTasks(BaseCallbackHandler):
                     part.outer.failures.add(error, [note], is_waiting=False)
                 if has_failed:
                     self._withdraw_text(part, with_replies=not is_cancel)
+            if not (has_failed or suspension.over.done()):
+                self._execution.control.output.end_text(scope)
 
         self._on_loop(end)
 
