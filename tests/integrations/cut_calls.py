@@ -55,6 +55,7 @@ class CutCalls:
         PROGRAM["body"] = body
         return simulate(scenario)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("cut", ["timeout", "broken", "cancel"])
     def test_reported_tokens_count_and_missing_ones_give_one_warning(self, cut):
         status, calls = ("cancelled", 1) if cut == "cancel" else ("failed", 3)
@@ -91,10 +92,12 @@ class CutCalls:
         PROGRAM["body"] = body
         return simulate(scenario)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("cut", ["kill", "stop"])
     def test_a_call_that_was_lost_with_its_worker_gives_the_warning(self, cut):
         assert self.warnings_after(cut) == 1
 
+    @pytest.mark.long
     def test_a_later_execution_does_not_warn_if_no_budget_misses_anything(self):
         assert self.warnings_after("kill after the call") == 0
         assert self.warnings_after("timeout") == 0
@@ -107,11 +110,13 @@ class CutCalls:
     def test_the_budget_stops_the_attempts(self):
         assert self.outcome("timeout", 100, "cancelled", budget=2) == (2, 0)
 
+    @pytest.mark.long
     def test_there_is_no_warning_if_no_budget_misses_anything(self):
         assert self.outcome("refused", 0, "failed") == (0, 0)
         assert self.outcome("broken", 0, "failed", budget=None) == (0, 0)
         assert self.outcome("broken", 0, "failed", price=dict.fromkeys(PRICE, 0)) == (0, 0)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_child", [False, True], ids=["own budget", "ancestor's budget"])
     def test_a_check_reports_an_added_budget_for_which_the_model_has_no_price(self, is_child):
         options = {}

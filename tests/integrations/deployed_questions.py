@@ -105,6 +105,7 @@ class DeployedQuestions:
 
         simulate(scenario)
 
+    @pytest.mark.long
     def test_an_approval_does_not_serve_a_turn_to_which_a_changed_step_gives_another_input(self):
         SCRIPTS["return"] = SCRIPTS["return another"] = [[("refund", 5)]]
 
@@ -142,6 +143,7 @@ class DeployedQuestions:
 
         simulate(scenario)
 
+    @pytest.mark.long
     def test_a_retry_makes_a_new_turn_between_two_stored_ones(self):
         async def body(agent):
             replies, errors = [], []
@@ -170,6 +172,7 @@ class DeployedQuestions:
 
         simulate(scenario)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize(
         ("change", "decision", "approves", "calls"),
         [
@@ -201,7 +204,7 @@ class DeployedQuestions:
 
         simulate(scenario)
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("tool", ["pay", "refund"])
     def test_a_hold_compares_the_arguments_that_the_model_has_chosen(self, monkeypatch, tool):
         monkeypatch.setitem(SCRIPTS, "return", [[(tool, 5)], [(tool, 6)]])
@@ -226,6 +229,7 @@ class DeployedQuestions:
 
         simulate(scenario)
 
+    @pytest.mark.long
     def test_a_kept_call_that_has_no_result_needs_an_approval_for_other_arguments(self, monkeypatch):
         monkeypatch.setitem(SCRIPTS, "return", [[("refund", 5)]])
 
@@ -245,6 +249,7 @@ class DeployedQuestions:
 
         simulate(scenario)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize(("decision", "amount", "asks"), [("keep", 5, 0), ("keep", 6, 1), ("repeat", 5, 1)])
     def test_the_model_is_not_told_that_a_begun_refund_was_not_made(self, monkeypatch, decision, amount, asks):
         monkeypatch.setitem(SCRIPTS, "return", [[("refund", 5)]])
@@ -272,6 +277,7 @@ class DeployedQuestions:
 
         simulate(scenario)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_shielded", [False, True])
     def test_a_cancelled_run_withdraws_its_approval_when_it_is_held(self, monkeypatch, is_shielded):
         monkeypatch.setattr("tallystick.workflows.hold.HOLD_S", 15)

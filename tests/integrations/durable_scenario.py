@@ -132,6 +132,7 @@ class DurableScenario:
         """Return the answer to the question about a refund."""
         return approves
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("approves", [True, False])
     def test_an_approval_suspends_the_run_and_nothing_is_repeated(self, approves):
@@ -182,6 +183,7 @@ class DurableScenario:
         survived = next(writes for writes in itertools.count(first, _PARTS) if not simulate(scenario, writes))
         assert survived > first
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("text", ["wait", "buy"], ids=["in a tool", "at the approval"])
     def test_the_turn_after_a_cancel_knows_the_finished_tool_calls(self, text):
@@ -268,6 +270,7 @@ class DurableScenario:
 
         simulate(scenario)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.slow
     @pytest.mark.parametrize(("asks_in_tool", "expected"), [(False, "act on an answer"), (True, "cleanup inside")])
     def test_a_deadline_warns_of_what_an_approved_turn_leaves_undone(self, asks_in_tool, expected):
@@ -296,6 +299,7 @@ class DurableScenario:
 
         simulate(scenario)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("has_waited", [False, True])
     def test_a_cancelled_turn_is_saved_without_the_permit_of_an_added_block(self, has_waited):
@@ -397,7 +401,7 @@ class DurableScenario:
         assert next(writes for writes in itertools.count(1, 2 * _PARTS) if not simulate(scenario, writes)) > 1
 
     @pytest.mark.slow
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("delays_s", [(0, 1000), (1000, 0)], ids=["skips its turn", "gets further"])
     def test_later_turns_keep_their_results_if_a_replayed_loser(self, delays_s):
         turn = self.turn.function
@@ -466,7 +470,7 @@ class DurableScenario:
         simulate(scenario)
 
     @pytest.mark.slow
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("later", [[], ["hello"]])
     def test_a_retry_adds_the_rest_of_a_turn_that_has_timed_out(self, later):
         turn = self.turn.function
@@ -550,7 +554,7 @@ class DurableScenario:
         assert next(delay_ms for delay_ms in itertools.count(0, 4) if not simulate(scenario, delay_ms))
 
     @pytest.mark.slow
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize(("text", "own_id"), [("twice", "confirm"), ("both", "confirm"), ("twice", "c" * 150)])
     def test_tool_calls_that_ask_with_one_id_each_get_their_own_answer(self, text, own_id):
         async def scenario(cluster, client):
@@ -605,6 +609,7 @@ class DurableScenario:
         assert next(statuses) == "cancelled"
         assert next(each for each in statuses if each != "cancelled") == "done"
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("is_older", [False, True])
     def test_a_retried_turn_pays_once_and_gets_no_other_answer(self, is_older):

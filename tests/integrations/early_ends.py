@@ -48,7 +48,7 @@ class EarlyEnds:
         """Return the warning that takes the place of outcomes which can't reach the conversation, and their calls."""
         return "", []
 
-    @pytest.mark.long(keep=2)
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "alive"])
     @pytest.mark.parametrize("ending", ["cancel", "interrupt", "timeout", "budget", "race"])
     @pytest.mark.parametrize("calls", CALLS.values(), ids=CALLS)
@@ -56,6 +56,7 @@ class EarlyEnds:
         monkeypatch.setitem(SCRIPTS, "go", [calls])
         simulate(self._end_early, ending, is_killed)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("calls", [[SPENDS], [SPENDS_AND_RAISES, RUNS]], ids=["returns", "raises"])
     def test_the_next_turn_knows_a_call_that_has_used_up_the_budget(self, calls, monkeypatch):
         monkeypatch.setitem(SCRIPTS, "go", [calls])

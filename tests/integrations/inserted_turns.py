@@ -48,7 +48,7 @@ class InsertedTurns:
         assert sorted(chr(abs(each)) for each in world.bank.values()) == sorted(saved)
         assert not (await run.info()).warnings
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("failures", "saved"),
         [(["B"], "ACDEB"), (["ABD"], "CEABD"), (["BD", "B"], "ACEDB"), (["BD", "D"], "ACEBD")],
@@ -69,7 +69,7 @@ class InsertedTurns:
 
         simulate(scenario)
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("writes", range(10, 0, -3))
     def test_a_kill_after_the_decision_loses_and_repeats_no_turn(self, writes):
         async def scenario(cluster, client):
@@ -90,7 +90,7 @@ class InsertedTurns:
 
         simulate(scenario)
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("key", "tool"), [("added", "pay"), (None, "refund"), (None, "pay"), ("added", "refund")], ids=str
     )
@@ -120,7 +120,7 @@ class InsertedTurns:
 
         simulate(scenario)
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("is_named", [True, False])
     def test_a_turn_that_replaces_a_saved_one_is_appended(self, is_named):
         async def body(agent):

@@ -177,6 +177,7 @@ class LoopChecks(SubagentLimits):
     async def call_tool(self, text, pay, **options):
         await self.say(text, pay=pay, **options)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("beside", ["step", "sleep", "turn", "quick step"])
     def test_each_replay_agrees_on_whether_a_turn_in_a_task_has_ended(self, beside):
         seen = []
@@ -196,6 +197,7 @@ class LoopChecks(SubagentLimits):
         execute(body)
         assert seen == [beside != "quick step"] * 2
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize(
         ("own", "dollars"), [({}, 4), ({"price": lambda *_: 2, "model_calls": {"attempts": 2}}, 6)]
     )
@@ -471,6 +473,7 @@ class LoopChecks(SubagentLimits):
         (warning,) = simulate(scenario)
         assert "stopped after it had asked for pay." in warning
 
+    @pytest.mark.long
     async def test_cleanup_waits_for_a_blocking_tool(self, endpoints, namespace):
         begun, released, events = threading.Event(), threading.Event(), []
 
@@ -569,7 +572,7 @@ class LoopChecks(SubagentLimits):
             execute(body)
         assert list(world.bank.values()) == [9, 9, -5]
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("changed", ["instructions", "prompt"])
     def test_equal_turns_continue_across_a_deploy_and_its_rollback(self, changed):
         versions = ["a", "b", "a"]
@@ -586,6 +589,7 @@ class LoopChecks(SubagentLimits):
         expected = ["done: hi"] * 3 if changed == "instructions" else ["done: a", "done: b", "done: a"]
         assert execute(body, [True, True], lambda: versions.pop(0)) == expected
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("first", [[("b", 2)], [("new", 1), ("a", None)]])
     def test_loops_keep_their_results_if_one_with_a_key_is_reworded_or_inserted(self, first):
         versions = iter([[("a", first[-1][1]), ("a", None)], [*first, ("a", None)]])
@@ -595,6 +599,7 @@ class LoopChecks(SubagentLimits):
 
         assert execute(body) == ["done: new"] * (len(first) - 1) + ["done: a", "done: a"]
 
+    @pytest.mark.long
     def test_a_tool_that_appends_before_a_wait_does_so_once(self):
         async def pay(amount: int) -> str:
             await tallystick.current_run().agent.append(tallystick.ops.increment("/paid", amount))
@@ -630,7 +635,7 @@ class LoopChecks(SubagentLimits):
         execute(lambda _: self.pay_once(pay))
         assert list(world.bank.values()) == [2]
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("price", [{"input_tokens": 1e6, "output_tokens": 2e6}, lambda _, a, b: a + 2 * b])
     def test_tools_get_their_attempts_and_money_is_reported(self, price):
         attempts = count(1)

@@ -70,6 +70,7 @@ class OutputDefaults:
         """Return the output of an agent with this type, whose model sends this JSON."""
         raise NotImplementedError
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize(
         ("kind", "sent"),
         [

@@ -17,7 +17,7 @@ class ParallelTurns:
     async def with_deadline(self, agent, text, key, race="", **options):
         return await agent.first(race, turn=self.say(text, key=key, **options), late=agent.sleep(300, key=key))
 
-    @pytest.mark.long(keep=5)
+    @pytest.mark.long(keep=2)
     @pytest.mark.parametrize("is_nested", [False, True])
     @pytest.mark.parametrize("slow", ["race", "step", "turn"])
     @pytest.mark.parametrize("fast", ["race", "turn"])
@@ -92,6 +92,7 @@ class ParallelTurns:
             execute(body)
         assert set(world.begun.values()) == {1}
 
+    @pytest.mark.long
     async def test_a_step_on_a_thread_fails_after_the_same_turn_in_a_replay(self, endpoints, namespace):
         has_answer, answers = threading.Event(), []
 

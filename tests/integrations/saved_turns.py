@@ -95,6 +95,7 @@ class SavedTurns:
         PROGRAM["body"] = lambda agent: self.saved_turn(agent, "go", tool_calls={"limit": ONE})
         simulate(scenario)
 
+    @pytest.mark.long
     def test_a_kept_call_outside_the_turn_leaves_no_doubt_about_an_unapproved_one(self):
         @tallystick.step
         async def mail(text, *, effect_key):
@@ -144,6 +145,7 @@ class SavedTurns:
 
         simulate(scenario)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_retried", [False, True])
     def test_a_turn_is_saved_if_its_provider_is_down_after_a_tool_call(self, is_retried):
         async def body(agent):

@@ -85,6 +85,7 @@ class ShiftedTurns:
     async def prompts(self, client):
         return [each.text for each in await self.conversation(client, "ann") if each.role == "user"]
 
+    @pytest.mark.long
     def test_a_run_warns_if_an_effect_has_only_got_the_result_of_a_turn_before_its_repeat(self):
         async def body(agent):
             await self.say(agent, text := worded("Hello"))
@@ -100,7 +101,7 @@ class ShiftedTurns:
 
         with_worker(scenario)
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("way_out", ["decide", "roll back"])
     @pytest.mark.parametrize("status", ["waiting", "failed"])
     def test_an_inserted_turn_that_changes_the_next_prompt_is_held(self, status, way_out):
@@ -130,6 +131,7 @@ class ShiftedTurns:
 
         with_worker(scenario)
 
+    @pytest.mark.long
     def test_an_item_does_not_get_the_turn_and_the_approval_of_a_skipped_one(self):
         async def body(agent):
             return [await self.say(agent, text) for text in ("RB" if code.prompt == "old" else "B")]
@@ -142,6 +144,7 @@ class ShiftedTurns:
 
         with_worker(scenario)
 
+    @pytest.mark.long
     def test_the_next_attempt_at_a_step_does_not_give_an_item_the_turn_of_a_finished_one(self):
         answers = {}
 
@@ -159,7 +162,7 @@ class ShiftedTurns:
 
         with_worker(scenario)
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("has_keys", [False, True])
     def test_a_reworded_chat_needs_keys_or_one_decision(self, has_keys):
         async def body(agent):
@@ -178,7 +181,7 @@ class ShiftedTurns:
 
         with_worker(scenario)
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("text", ["fail", "R"])
     def test_a_turn_before_an_unfinished_one_saves_nothing_before_a_rollback(self, text):
         async def body(agent):
@@ -196,7 +199,7 @@ class ShiftedTurns:
 
         with_worker(scenario)
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("decision", ["repeat", "keep"])
     @pytest.mark.parametrize("key", ["turn", None])
     def test_a_retry_with_another_prompt_is_held(self, decision, key):
@@ -211,6 +214,7 @@ class ShiftedTurns:
 
         with_worker(scenario)
 
+    @pytest.mark.long
     def test_a_retry_with_a_repaired_prompt_uses_that_prompt(self):
         async def body(agent):
             await self.say(agent, "400" if code.prompt == "old" else "B")
@@ -224,7 +228,7 @@ class ShiftedTurns:
 
         with_worker(scenario)
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("texts", ["AB", "A"])
     def test_a_call_with_a_changed_input_can_keep_a_displaced_turn(self, texts):
         async def body(agent):
@@ -247,6 +251,7 @@ class ShiftedTurns:
 
         with_worker(scenario)
 
+    @pytest.mark.long
     def test_a_rollback_after_repeat_gets_the_earlier_turn(self):
         async def body(agent):
             answer = await self.say(agent, await think("A" if code.prompt == "old" else "B"))
@@ -289,6 +294,7 @@ class ShiftedTurns:
 
         with_worker(scenario)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("flags", ["", "01"])
     def test_a_turn_that_was_stored_with_flags_says_nothing_about_its_tasks(self, flags, monkeypatch):
         async def body(agent):

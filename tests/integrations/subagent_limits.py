@@ -61,6 +61,7 @@ class SubagentLimits:
         _PROGRAM["body"] = lambda: self.call_tool(texts[0], delegate(*texts), tool_calls={"limit": limit})
         simulate(scenario)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("other_wait_s", [101, 1000], ids=["for its permit", "for a long time"])
     def test_a_tool_is_held_at_once_while_another_waits(self, other_wait_s):
         async def pay(amount: int) -> None:
@@ -82,7 +83,7 @@ class SubagentLimits:
         _PROGRAM["body"] = lambda: self.call_tool("both", pay, tool_calls={"limit": ONE})
         simulate(scenario)
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("numbers", "depth", "gap_s"),
         [
@@ -103,7 +104,7 @@ class SubagentLimits:
         assert len(starts) == 2 * 2**depth
         assert min(later - earlier for earlier, later in pairwise(starts)) >= gap_s - 0.001
 
-    @pytest.mark.long(keep=1)
+    @pytest.mark.long
     @pytest.mark.parametrize("texts", [("both", "twice"), ("twice", "both")])
     def test_no_permit_is_held_while_subagents_wait_for_a_person(self, texts):
         held = []
@@ -124,6 +125,7 @@ class SubagentLimits:
         self._run(work, ONE, texts=texts, runs=1, watch=watch, warnings=warnings)
         assert held == [1] * (6 if repeats else 4)
 
+    @pytest.mark.long
     def test_parallel_subagents_all_get_to_their_parallel_questions(self):
         async def work():
             await tallystick.current_run().agent.ask("Pay?")
@@ -137,6 +139,7 @@ class SubagentLimits:
 
         self._run(work, ONE, runs=1, watch=watch)
 
+    @pytest.mark.long
     def test_the_child_of_a_subagents_tool_gets_the_permit(self):
         results = []
 

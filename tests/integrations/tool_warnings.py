@@ -22,6 +22,7 @@ class ToolWarnings:
         """Run an agent that calls this tool once, with the framework's own timeout."""
         raise NotImplementedError
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("items", [[], [30]])
     def test_a_replay_warns_if_it_skips_a_change_to_the_context(self, items):
         async def body(_agent):
@@ -35,6 +36,7 @@ class ToolWarnings:
         execute(body)
         assert ["during the tool 'add'" in each for each in PROGRAM["warnings"]] == [True] * len(items)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("ending", ["repeat", "cancel"])
     @pytest.mark.parametrize("is_tool", [True, False])
     def test_a_strict_run_is_held_before_it_acts_on_a_context_without_such_a_change(self, is_tool, ending):
@@ -100,6 +102,7 @@ class ToolWarnings:
 
         return body
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_answered", [False, True])
     def test_a_timeout_warns_if_it_cuts_off_a_question(self, is_answered):
         async def ask() -> None:
@@ -121,6 +124,7 @@ class ToolWarnings:
         PROGRAM["body"] = body
         assert ["before its question was answered" in each for each in simulate(scenario)] == [True] * (not is_answered)
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize(
         ("timeout_s", "tool_calls", "has_run"),
         [(4, {}, False), (4, {"timeout_s": 3}, False), (20, {"timeout_s": 3}, True), (4, {"limit": ONE}, True)],

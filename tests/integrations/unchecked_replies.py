@@ -35,6 +35,7 @@ class UncheckedReplies:
         """Run a turn whose answer takes so long to check, and return the conversation as text."""
         raise NotImplementedError
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("replies", [None, 2], ids=["stop", "budget"])
     def test_an_unchecked_answer_is_neither_shown_nor_saved(self, replies):
         shown, saved = cut_off(
@@ -60,6 +61,7 @@ class UncheckedReplies:
         PROGRAM["body"] = body
         assert simulate(scenario) == []
 
+    @pytest.mark.long
     def test_a_retry_brings_the_answer_back(self):
         checks_s = iter([100])
 

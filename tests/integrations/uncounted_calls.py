@@ -114,11 +114,13 @@ class UncountedCalls:
         assert len(finished) == 2
         return warnings
 
+    @pytest.mark.long(keep=2)
     @pytest.mark.parametrize(("budget", "model_calls"), [(BUDGET, {}), ({}, {"limit": MODELS})])
     def test_a_subagent_without_its_adapter_gets_one_warning(self, inner, budget, model_calls):
         ask, adapter = SUBAGENTS[inner]
         assert [adapter in each for each in self._warnings(inner, ask, budget, model_calls)] == [True]
 
+    @pytest.mark.long(keep=3)
     @pytest.mark.parametrize("why", ["adapter", "usage", "usage in a step", "permit", "no budget"])
     def test_a_subagent_that_escapes_nothing_gets_no_warning(self, inner, why):
         async def work():
@@ -132,6 +134,7 @@ class UncountedCalls:
         budget = {} if why in ("permit", "no budget") else BUDGET
         assert not self._warnings(inner, work, budget, {} if why == "no budget" else {"limit": MODELS})
 
+    @pytest.mark.long(keep=1)
     def test_a_workflow_that_runs_an_agent_without_its_adapter_gets_one_warning(self, inner):
         async def body():
             await report_cost()
@@ -140,6 +143,7 @@ class UncountedCalls:
         ask, adapter = SUBAGENTS[inner]
         assert [adapter in each and "a replay can repeat" in each for each in warnings_of(body, {})] == [True]
 
+    @pytest.mark.long(keep=1)
     def test_an_agent_with_its_adapter_or_in_a_step_gets_no_warning(self, inner):
         assert not warnings_of(partial(SUBAGENTS[inner][0], is_durable=True), {})
         assert not warnings_of(lambda: asyncio.gather(ask_in_step(inner), report_cost()), {})

@@ -70,6 +70,7 @@ def after_deploy(old, new, then, *, is_nested=False, answers=()):
     simulate(scenario)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("is_nested", "is_retried"), [(False, False), (True, True)])
 @pytest.mark.parametrize("old", [[], [Guard(), asking("mail")]])
 def test_a_call_does_not_skip_an_added_approval_unless_its_run_is_retried(old, is_nested, is_retried):
@@ -88,6 +89,7 @@ def test_a_call_does_not_skip_an_added_approval_unless_its_run_is_retried(old, i
     assert len(world.bank) == 1
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("old", "new", "answers", "is_nested"),
     [

@@ -22,6 +22,7 @@ class CallingBoth(Model):
             yield SimpleNamespace(id=name, name=name, arguments={"amount": 1, "remark": self.remark})
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("mode", "tools"), [({}, [["pay", "refund"]]), ({"interrupt_mode": "per_call"}, [["pay"], ["refund"]])]
 )

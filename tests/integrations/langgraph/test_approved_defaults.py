@@ -23,7 +23,7 @@ def edit(**arguments):
     return {"type": "edit", "edited_action": {"name": "pay", "args": arguments}}
 
 
-@pytest.mark.long(keep=7)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("mode", [{}, {"interrupt_mode": "per_call"}], ids=["batched", "per_call"])
 @pytest.mark.parametrize(
     ("new", "review", "decision", "is_nested", "expected"),

@@ -249,7 +249,7 @@ next(stream), next(stream)
 """
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.long
 @pytest.mark.parametrize(("end", "code"), [("killed", -9), ("with an open stream", 0)])
 def test_what_a_program_has_seen_outlasts_it(endpoints, namespace, saver, end, code):
     command = [sys.executable, "-c", PROGRAM, endpoints, namespace, end]

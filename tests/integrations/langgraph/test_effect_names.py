@@ -459,6 +459,7 @@ tools(TallystickSaver(sys.argv[1], namespace=sys.argv[2]), pay).invoke(asking(7,
 """
 
 
+@pytest.mark.long
 @needs_ids
 def test_the_second_tool_call_keeps_its_key_after_a_kill(endpoints, namespace, saver):
     code, output = run_program(PROGRAM, endpoints, namespace)

@@ -207,6 +207,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 def test_an_effect_is_not_repeated_after_a_crash_right_behind_it(endpoints, namespace):
     assert run_program(PAYMENTS, endpoints, namespace, "die") == (-9, "paid\n")
     assert run_program(PAYMENTS, endpoints, namespace) == (0, "{'log': ['paid']}\n")

@@ -120,7 +120,7 @@ def functional_api(saver, run):
     return main, [*(run(main, given, thread()) for given in (1, Command(resume="a"), 2, Command(resume="b"))), calls]
 
 
-@pytest.mark.long(keep=7)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("durability", ["async", "exit"])
 @pytest.mark.parametrize(
     "scenario",

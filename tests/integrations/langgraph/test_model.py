@@ -106,7 +106,7 @@ class Player:
         assert [seen(each) for each in saver.list(thread(), limit=limit)] == expected
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_random_calls(new_saver, blocking_client, monkeypatch, seed):
     for module, name, limit in [

@@ -31,6 +31,7 @@ async def turn_in_step(kind, key):
     await turn(kind, key)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("kind", ["graph", "bot"])
 @pytest.mark.parametrize(("new", "key", "strict"), [(turn, "b", True), (turn_in_step, None, True), (turn, "b", False)])
 def test_a_moved_loop_is_reported_and_then_held_or_warned_about(kind, new, key, strict, caplog):
@@ -119,6 +120,7 @@ async def tickets(agent, kind, given_as):
     return await asyncio.gather(*(handle(*each) for each in code))
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("kind", ["graph", "bot"])
 @pytest.mark.parametrize("given_as", ["prompt", "context"])
 @pytest.mark.parametrize("decision", ["repeat", "keep"])
@@ -145,6 +147,7 @@ def test_a_turn_cannot_keep_the_call_of_a_different_turn(kind, given_as, decisio
     simulate(scenario)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("nodes", [["pay"], ["pay", "review"]])
 @pytest.mark.parametrize("decision", ["keep", "repeat"])
 def test_a_renamed_graph_holds_a_cancelled_run(nodes, decision):

@@ -42,6 +42,7 @@ def answer(client, value):
     client.answer(question.id, value)
 
 
+@pytest.mark.long
 def test_the_command_line_lists_and_answers_an_interrupt(saver, new_saver, endpoints, namespace):
     def tallystick(*words):
         command = [sys.executable, "-m", "tallystick_node.cli", *words, "-e", endpoints, "-n", namespace]
@@ -75,6 +76,7 @@ async def test_waiting_ends_with_the_answers_to_all_branches(async_saver, blocki
     assert list(blocking_client.agents(prefix="tallystick.")) == []
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("durability", ["async", "exit"])
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_each_repetition_of_a_question_needs_its_own_answer(saver, blocking_client, is_nested, durability):

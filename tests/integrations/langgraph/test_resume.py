@@ -209,6 +209,7 @@ def resume_and_hang(endpoints, namespace):
     saver.resume(asking(saver, hang), Command(resume="yes"), thread())
 
 
+@pytest.mark.long
 def test_the_claim_of_a_killed_process_ends(saver, blocking_client, endpoints, namespace):
     graph = asking(saver)
     graph.invoke({"log": []}, thread())

@@ -284,6 +284,7 @@ def test_a_step_can_interrupt_its_node_once():
         outcome(job, answers=[True])
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("options", "attempts"), [({}, 1), ({"attempts": 3}, 3)])
 def test_the_attempts_and_the_time_limit_of_a_tool(options, attempts):
     deploy(own_agent(shared.pay), tool_calls={"timeout_s": 5, **options})

@@ -91,11 +91,13 @@ def paid_calls(node, turns=1, status="failed", **options):
     return len(paid)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("call", [model, report, paid_tool])
 def test_many_turns_share_ten_calls_across_a_suspension(call):
     assert paid_calls(call, turns=13) == 10
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("call", [model, blocking_model, report, paid_tool, subgraph, caught])
 def test_a_node_cannot_loop_over_paid_calls(call):
     async def node():

@@ -20,7 +20,7 @@ def bot(pay=pay):
     return agents.create_agent(Model(), [pay, refund], name="bot", middleware=[approvals])
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("text", "inner_text", "warning", "result"),
     [

@@ -112,7 +112,7 @@ def refused(old, new, error, *, answer=True, then=None):
     return simulate(scenario)
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("effect", [pay, idle, lambda: charge(9), lambda: tool(pay).ainvoke({})])
 def test_a_no_stops_a_task_that_has_lost_its_interrupt(effect):
     def graph(ask):
@@ -171,6 +171,7 @@ def test_a_tool_that_asks_something_else_after_a_no_warns(caplog):
     assert "tool/order asks another question" in caplog.text
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("is_cycle", [False, True])
 @pytest.mark.parametrize("at", [0, 1, 2])
 def test_a_turn_warns_if_it_skips_a_node_that_was_added_directly_before_its_place(at, is_cycle):
@@ -221,6 +222,7 @@ def test_a_question_about_another_tool_does_not_replace_a_rejection():
     refused(asking_about("refund"), asking_about("mail"), "tool/refund", answer={"decisions": [{"type": "reject"}]})
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("is_restored", [True, False])
 def test_another_interrupt_replaces_a_no_only_after_a_retry(is_restored):
     def graph(text):
@@ -280,7 +282,7 @@ def test_an_edit_cannot_change_the_tool(calls):
     assert outcome(job, answers=[allowed]).result == [allowed]
 
 
-@pytest.mark.long(keep=4)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("old", "new", "error"),
     [
@@ -298,6 +300,7 @@ def test_a_waiting_node_that_has_moved_is_reported_and_refused(old, new, error):
     assert len(world.bank) == 1
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("old", "new", "error"),
     [
@@ -328,6 +331,7 @@ def fanned_out(actions, *names):
     return builder.compile()
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("around", [lambda graph: graph, lambda graph: path("inner", inner=graph), invoking])
 @pytest.mark.parametrize(("old", "new"), [([], ["middleware"]), (["middleware"], [])])
 def test_parallel_tasks_do_not_take_the_edges_of_two_graphs(around, old, new):
@@ -428,7 +432,7 @@ def delegating(*names, hook="abefore_model", goto=()):
     return ordering(lambda: agents.create_agent(Script(), tools, middleware=hooks).ainvoke({"messages": ["Pay."]}))
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("old", "new", "then", "hook"),
     [

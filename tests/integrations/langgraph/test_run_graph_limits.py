@@ -116,7 +116,7 @@ def calls_in_blocking_stream(_state):
         MODEL.invoke("two")
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.long
 async def test_a_call_that_its_own_open_stream_keeps_out_is_refused(endpoints, namespace):
     async with tallystick.connect(endpoints, namespace=namespace, timeout_s=60) as client, client.worker(limited_turn):
         for node in calls_in_stream, calls_chain_in_stream_of_chain, calls_step_in_stream, calls_in_blocking_stream:

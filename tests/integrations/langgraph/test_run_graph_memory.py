@@ -55,6 +55,7 @@ def two_nights(make_graph, **options):
     return simulate(scenario)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("key", [None, "invoices"])
 def test_a_graph_without_messages_begins_each_turn_empty(key):
     assert two_nights(lambda _: billing(), key=key) == (["Tuesday"], ())
@@ -79,6 +80,7 @@ def test_a_named_thread_has_memory():
     assert two_nights(lambda _: billing(), config={"configurable": {"thread_id": "t"}}) == (["Monday", "Tuesday"], ())
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     "make_graph", [lambda _: billing(ChatWithInvoices), lambda client: billing(checkpointer=TallystickSaver(client))]
 )
@@ -88,6 +90,7 @@ def test_an_empty_input_that_resets_nothing_gives_a_warning(make_graph):
     assert "has an empty 'due'" in warning
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("options", "warnings"), [({}, 1), ({"key": "writer"}, 0), ({"config": {"configurable": {"thread_id": "ann"}}}, 0)]
 )

@@ -271,6 +271,7 @@ async def test_a_model_that_has_timed_out_keeps_its_permit_until_its_thread_ends
         await run.result(timeout_s=60)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("kind", ["plain", "subgraph", "per_call"])
 async def test_a_check_reports_a_removed_approval(ann, kind):
     options = {"interrupt_mode": kind} if kind == "per_call" else {}

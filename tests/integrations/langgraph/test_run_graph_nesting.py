@@ -21,6 +21,7 @@ async def program(agent):
     await PROGRAM["body"](agent)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("wait", [lambda agent: agent.sleep(600), lambda agent: agent.ask("Stop?")])
 @pytest.mark.parametrize("waiter", ["workflow", "same task", "third task"])
 def test_an_error_lets_a_busy_task_finish_whatever_else_waits(waiter, wait):

@@ -156,6 +156,7 @@ def test_a_renamed_graph_holds_a_strict_run(decision, payments, monkeypatch):
     simulate(scenario)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("text", "is_paused"), [("check", False), ("help", False), ("check", True)])
 def test_a_graph_that_is_inserted_before_stored_ones_gets_a_turn_of_its_own(text, is_paused):
     @tallystick.workflow(name="inserted-graph", strict=True)

@@ -57,6 +57,7 @@ def ended(workflow, pay, second="first", timeout_s=None):
     return simulate(scenario)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("pay", "timeout_s"), [(pay_with_own_key, None), (pay_in_step, None), (pay_in_step, 5)])
 def test_a_strict_run_does_not_pay_with_a_second_key(pay, timeout_s):
     info = ended(strict, pay, timeout_s=timeout_s)

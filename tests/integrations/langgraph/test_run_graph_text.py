@@ -91,6 +91,7 @@ def test_the_output_has_what_the_middleware_leaves(middleware, text):
     assert shown(create_agent(Model(), middleware=[middleware]), turns=2) == text * 2
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("guardrail", "text"), [(scrub, "**: hello"), (reject, "")])
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_a_guardrail_reaches_the_text_of_an_earlier_execution(guardrail, text, is_nested):

@@ -15,6 +15,7 @@ class TestGraph(ShiftedTurns):
         test_run_graph.deploy(graph := test_run_graph.own_agent(pay, test_run_graph.refund))
         return (await run_graph(agent, graph, {"messages": [("user", text)]}, key=key))["messages"][-1].text
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_skipped", [True, False])
     @pytest.mark.parametrize("where", ["thread_id", "customer"])
     def test_an_item_outside_the_prompt_gets_a_skipped_turn_only_with_a_warning(self, where, is_skipped):

@@ -41,7 +41,7 @@ def saved(script, ending, run=run_agent, tools=None, **config):
     return execute(body, [True] * (ending != "cut"), retries=int(ending == "retry"))
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("run", [run_agent, run_agent_streamed])
 @pytest.mark.parametrize(
     ("script", "ids"),

@@ -309,6 +309,7 @@ def test_the_approval_of_a_hosted_tool_is_a_question():
     assert model.calls[-1].input[-1]["approve"] is False
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("answers", "told"),
     [([], "not been made"), ([True], "not been made"), ([True, True], "may or may not")],
@@ -830,6 +831,7 @@ def test_the_cancelled_run_of_a_renamed_agent_offers_nothing_to_keep():
     scenario.simulate(cancel)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("is_retried", [False, True])
 @pytest.mark.parametrize("run", [run_agent, run_agent_streamed])
 def test_a_turn_that_is_cut_off_keeps_the_text_before_each_tool_call_once(run, is_retried):

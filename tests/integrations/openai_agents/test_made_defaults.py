@@ -35,6 +35,7 @@ def test_a_streamed_output_keeps_its_defaults_after_a_handoff():
     assert first.final_output.ref == replayed.final_output.ref
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("given", [{}, {"ref": str(uuid4())}])
 def test_an_argument_that_differs_each_time_gives_a_warning(given):
     async def pay(invoice: Invoice) -> None: ...

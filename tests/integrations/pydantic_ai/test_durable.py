@@ -157,6 +157,7 @@ def test_a_model_that_cannot_stream_and_repeats_its_ids():
     assert set(world.begun.values()) == {1}
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("has_subagent", [False, True])
 def test_a_tool_that_asks_for_its_approval_keeps_its_steps_and_its_key(has_subagent):
     quotes, keys, paid = iter([100, 200]), set(), []
@@ -199,6 +200,7 @@ def test_a_tool_gets_the_metadata_that_a_hook_has_shown(later):
     assert ["other metadata" in each for each in PROGRAM["warnings"]] == [True] * (later != 40)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("is_retried", [False, True])
 @pytest.mark.parametrize("limit", ["request_limit", "tool_calls_limit"])
 def test_only_a_retry_continues_a_turn_that_has_exceeded_its_limit(limit, is_retried):
@@ -431,6 +433,7 @@ def test_rejected_text_leaves_the_output():
     assert execute(lambda _: answer(agent)) == "".join(PROGRAM["output"]) == "good"
 
 
+@pytest.mark.long
 def test_the_model_sees_aliases_and_hooks_get_a_warning(caplog):
     class Order(BaseModel):
         number: int = Field(serialization_alias="orderNumber")

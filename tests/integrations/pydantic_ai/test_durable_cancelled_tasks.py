@@ -21,6 +21,7 @@ async def say(agent, text):
     return [each.text for each in plain(result.all_messages()) if each.role == "user"]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("texts", [["wait"], ["hi"], ["hi", "wait"]], ids=" and ".join)
 def test_later_turns_keep_their_histories(texts):
     async def body(agent):
@@ -54,6 +55,7 @@ def test_a_replay_may_cancel_a_turn_that_had_finished():
     assert execute(body) == ["hi", "second", "third"]
 
 
+@pytest.mark.long
 async def test_a_turn_is_refused_the_history_of_one_that_a_thread_has_overtaken(endpoints, namespace):
     has_begun, has_answered, loop = asyncio.Event(), asyncio.Event(), asyncio.get_running_loop()
 

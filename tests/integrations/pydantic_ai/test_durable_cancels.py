@@ -149,7 +149,7 @@ async def plain_turn():
     await Agent(FunctionModel(test_durable.respond), tools=[pay]).run("twice")
 
 
-@pytest.mark.long(keep=4)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("kind", ["durable", "saved", "in a step"])
 @pytest.mark.parametrize("shape", ["main", "gather", "group", "cancelled race", "loser"])
 def test_a_cleanup_can_run_an_agent(shape, kind):

@@ -15,6 +15,7 @@ async def charge_line(line, *, effect_key):
     world.bank[effect_key] = line
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [True, False])
 def test_the_run_is_held_if_that_id_changes(changes, monkeypatch):

@@ -10,6 +10,7 @@ from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.pydantic_ai.test_durable import answer, bot
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("questions", "warnings"), [(2, 0), (3, 1)])
 def test_the_run_warns_once_two_yeses_have_gone_unused(questions, warnings, monkeypatch):

@@ -25,6 +25,7 @@ def is_junk(response: ModelResponse) -> bool:
     return response.text == "junk"
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("is_capability", [False, True])
 @pytest.mark.parametrize("second", ["fine", "junk"])
 def test_a_rejected_reply_counts_at_the_price_of_its_model(second, is_capability, caplog):

@@ -37,7 +37,7 @@ class TestDeadline(TestTurn):
         await agent.first(turn=super().say(agent, text, key), late=agent.sleep(3600))
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.long
 @pytest.mark.parametrize("saves_each", [True, False])
 def test_a_conversation_that_is_loaded_once_gets_an_inserted_turn(saves_each):
     async def body(agent):

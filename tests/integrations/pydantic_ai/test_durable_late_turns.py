@@ -22,6 +22,7 @@ async def say(store, text):
     await store.save(await bot().run(text, conversation=earlier))
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("earlier", [[], ["hi"]])
 @pytest.mark.parametrize(("text", "status"), [("fail", "failed"), ("buy", "waiting")])
 def test_an_overtaken_turn_is_appended_once(text, status, earlier):

@@ -83,6 +83,7 @@ def test_a_tool_that_runs_again_gets_the_same_arguments():
     assert not PROGRAM["warnings"]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("wait", "given", "warns"),
     [("approval", {}, True), ("question", {}, True), ("", {}, False), ("approval", {"ref": str(UUID(int=1))}, False)],

@@ -23,6 +23,7 @@ class TestTurn(ShiftedTurns):
             await store.save(result)
         return result.output
 
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_skipped", [True, False])
     @pytest.mark.parametrize("where", ["instructions", "message_history"])
     def test_an_item_outside_the_prompt_gets_a_skipped_turn_only_with_a_warning(self, where, is_skipped):

@@ -72,6 +72,7 @@ async def reject_text(text: str) -> str:
     return await reject(text)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("hooks", "validator", "text"),
     [

@@ -29,6 +29,7 @@ def test_a_turn_that_a_retry_has_finished_is_saved_without_a_conflict_and_can_be
     assert execute(body, retries=1)[2 * len(earlier) :] == ["twice", "done: twice", "bye", "done: bye"]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("has_begun", "told"), [(False, "has not been made"), (True, "may or may not have happened")])
 def test_the_model_learns_whether_a_call_that_waited_for_approval_has_begun(has_begun, told):
     async def pay(amount: int) -> None:

@@ -14,6 +14,7 @@ class TestUncountedCalls(UncountedCalls):
     call_tool = test_durable.TestLoop().call_tool
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_durable", [True, False])
 @pytest.mark.parametrize("is_validator", [True, False])

@@ -227,6 +227,7 @@ def test_the_page(run_page):
     run_page("docs/integrations/pydantic-ai.md")
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not HAS_ADAPTER, reason="the program uses the adapter")
 def test_the_program_of_the_readme(run_example, tmp_path):
     (text,) = (block.text for block in blocks("README.md") if block.file == "bot.py")

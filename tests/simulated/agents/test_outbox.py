@@ -308,6 +308,7 @@ async def test_killed_offline_under_a_lease_it_comes_home_under_the_next_one(
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("first", ["appended", "branch", "theirs"])
 @pytest.mark.parametrize("second", ["branch", "theirs"])

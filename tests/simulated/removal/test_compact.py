@@ -66,6 +66,7 @@ def test_the_state_at_the_seq_becomes_the_oldest():
     play(scenario, nodes=3)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("deletes_checkpoint", [True, False])
 def test_a_text_that_the_newest_mutation_replaced_is_in_no_row(deletes_checkpoint):

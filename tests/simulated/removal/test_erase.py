@@ -120,7 +120,7 @@ def test_a_copy_from_a_node_that_has_not_finished_is_rewritten(monkeypatch):
     play(scenario)
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "after_s"), list(enumerate((0.001, 0.006, 0.012, 0.02, 0.1))))
 def test_power_cuts_during_an_erasure_lose_no_write(seed, after_s):

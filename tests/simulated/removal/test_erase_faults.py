@@ -24,6 +24,7 @@ def _refuse(*_):
     raise OSError("the disk refuses it")
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("broken", "complaint"),

@@ -82,6 +82,7 @@ async def journal_start(cluster):
     return (await cluster.status("a")).first_index
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("has_old_rules", [False, True])
 @pytest.mark.parametrize("work", [write_to_a_branch, write_in_a_team, run_a_workflow, answer_a_question])
 def test_every_late_command_leaves_the_journal(monkeypatch, work, has_old_rules):

@@ -101,7 +101,7 @@ def test_each_request_has_one_effect_whatever_fails(seed):
     play(scenario, nodes=3, seed=seed, small_journals=True)
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["DeleteCheckpoints", "CompactLog", "CopyAgent", "DeleteAgents"])
 def test_the_leader_is_killed_between_commit_and_answer(monkeypatch, command):

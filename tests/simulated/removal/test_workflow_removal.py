@@ -48,6 +48,7 @@ async def plant(client, agent):
     await agent.start(echo, large(f"{SECRET} queued"))
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["existing", "deleted"])
 def test_an_erasure_leaves_nothing_of_runs_messages_and_schedules(is_deleted):

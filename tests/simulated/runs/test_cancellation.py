@@ -142,6 +142,7 @@ def cancelled_at(points: Container[int], work: Coroutine[Any, Any, object]) -> G
             error = thrown
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("times", [1, 2, 9])
 @pytest.mark.parametrize("block", ["lease", "run", "pause"])

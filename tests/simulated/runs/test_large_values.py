@@ -175,6 +175,7 @@ def test_a_window_above_the_size_of_a_mutation_moves() -> None:
     simulated(scenario)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     "sent",
     [

@@ -82,6 +82,7 @@ async def add_100(person: Agent, *, within_s: float = 3) -> None:
         await person.update({"n": before.state["n"] + 100}, expected_seq=before.seq)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("function", [in_turn, at_once, nested, without_steps])
 def test_a_run_pauses_and_sees_the_edit(function: Callable[[Agent], Awaitable[None]]) -> None:

@@ -40,7 +40,7 @@ def test_a_generated_program(seed):
     passes(seed)
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100, 104))
 def test_a_generated_program_on_a_simulated_node(seed):
@@ -74,6 +74,7 @@ def test_an_inner_failure_holds_until_the_outer_one_is_stored(outer):
         passes(seed, ["everywhere"], block((outer, ["plain", "plain"])))
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ["plain", "ask"])
 def test_a_call_after_an_inner_done_belongs_to_the_outer_item(call):
@@ -81,6 +82,7 @@ def test_a_call_after_an_inner_done_belongs_to_the_outer_item(call):
         passes(seed, ["everywhere"], block(("done", [call, ("done", [], ["once"]), call], ["once"]), call))
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("before", [[ASK, done()], [done(ASK)], [ASK, done(ASK, done(ASK), ASK)]])
 def test_equal_questions_around_done_keep_their_timeouts_and_answers(before):
@@ -88,6 +90,7 @@ def test_equal_questions_around_done_keep_their_timeouts_and_answers(before):
         passes(seed, ["late", "refactored"], block(*before, ASK))
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("skipped", [ASK, ("nested", [ASK])])
 def test_a_question_that_done_skips_in_a_step_raises_no_alarm(skipped):

@@ -63,6 +63,7 @@ async def adds(agent, write, amount):
         await WRITES[write](agent, total + each)
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("is_overtaken", [True, False])
 @pytest.mark.parametrize("write", WRITES)
 @simulated()

@@ -419,6 +419,7 @@ async def counting_in_child(agent, *call):
     await (counted_model(*call) if is_child else agent.client.agent("child").run(counting_in_child, *call))
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("figure", "price", "tokens", "refusal"),
     [
@@ -489,6 +490,7 @@ async def waiting_lead(agent, waits):
         await member.result()
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("case", "declared", "paid"), [("open", 3, 3), ("open", 1, 1), ("exempt", 3, 5), ("ended", 3, 5), ("foreign", 3, 5)]
 )
@@ -566,6 +568,7 @@ async def reporting_outside_steps(agent, late_calls, pause_s):
         raise
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("pause_s", [0.5, 3600], ids=["in one execution", "with replays"])
 @pytest.mark.parametrize(("late_calls", "error"), [(8, tallystick.RunCancelled), (40, tallystick.QuotaExceeded)])
 @simulated()

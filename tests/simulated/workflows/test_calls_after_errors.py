@@ -264,6 +264,7 @@ async def notes_in_plan(agent, how):
     return (await agent.read_context("plan"))["notes"]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("how", "notes"),
     [("except", ["failed", "found"]), ("step", ["failed", "found"]), ("finally", ["ended"]), ("summary", ["failed"])],
@@ -475,6 +476,7 @@ async def falls_back(agent, kind, wraps):
 falls_back_in_workflow = tallystick.workflow(name="falls-back", strict=True)(falls_back)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("how", ["workflow", "wrapped", "plain"])
 @pytest.mark.parametrize("kind", FALLBACKS)
 @simulated()
@@ -538,6 +540,7 @@ async def pays_somehow(agent, form):
         await FORMS[form][1]()
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("is_strict", [True, False])
 @pytest.mark.parametrize("form", FORMS)
 @simulated()
@@ -656,6 +659,7 @@ async def works_on_items(agent, kind, in_step):
     await agent.ask("Anything else?", as_type=str)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(("kind", "in_step"), [*((each, False) for each in ITEMS), ("counted", True), ("ticket", True)])
 @simulated()
 async def test_each_item_ends_up_with_its_own_outcomes(cluster, client, kind, in_step):

@@ -74,6 +74,7 @@ async def has_cleaned_up(run):
     assert (happened, len(bank), (await run.info()).warnings) == (["released old"], 1, ())
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("body", "holds"), [(new_prompt, 1), (new_payment, 1), (beside_a_wait, 1), (two_changes, 2)])
 @simulated()
 async def test_keep_lets_a_cancelled_run_reach_its_cleanup(cluster, client, body, holds):
@@ -274,6 +275,7 @@ async def waiting_cleanup(agent):
     await note("released old")
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize(
     "body",
@@ -347,6 +349,7 @@ async def spend(prompt, seconds):
     return prompt
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("seconds", "changes_payment"), [(0, False), (10, False), (0, True), (5000, False)])
 @simulated()
 async def test_a_budget_that_runs_out_in_a_changed_replay_keeps_the_cleanup(cluster, client, seconds, changes_payment):
@@ -447,6 +450,7 @@ async def cancelled_after_kill(cluster, client, body):
     return run
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize(
     ("body", "is_killed"),
@@ -544,6 +548,7 @@ HARMLESS = (
 )
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize("body", [added_limit, *map(after_the_payment, HARMLESS)])
 @simulated()

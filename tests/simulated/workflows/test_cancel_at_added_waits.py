@@ -125,7 +125,7 @@ async def check_end(cluster, run, added, *, strict):
         assert "cleanup was skipped" in str(info.warnings)
 
 
-@pytest.mark.long(keep=8)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("pays_first", [False, True])
 @pytest.mark.parametrize("waited_s", [0, 5])
@@ -142,7 +142,7 @@ async def test_the_check_and_the_worker_agree_about_the_cancel(cluster, client, 
     assert ("would be held" in result.problem) == (await run.info()).is_held
 
 
-@pytest.mark.long(keep=8)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize(
     ("how", "waited_s"), [("cancel", 1), ("interrupt", 0), ("interrupt", 5), ("timeout", 0), ("timeout", 5)]
@@ -159,7 +159,7 @@ async def test_it_makes_no_difference_how_the_cancel_comes(cluster, client, adde
         await check_end(cluster, run, added, strict=strict)
 
 
-@pytest.mark.long(keep=8)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("waited_s", [0, 5])
 @pytest.mark.parametrize("added", [each for each in ADDED if each != "claim"])  # A race refuses claims.

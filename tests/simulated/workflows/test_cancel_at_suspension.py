@@ -34,6 +34,7 @@ async def waiter(agent, awaited):
         raise
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.slow
 @pytest.mark.parametrize("awaited", ["answer", "message", "permit"])
 @pytest.mark.parametrize("iterations", range(WAKE_ITERATIONS - 4, WAKE_ITERATIONS + 2))

@@ -58,6 +58,7 @@ def beside(branch, *, in_framework=False):
     return body
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize(
     "body",

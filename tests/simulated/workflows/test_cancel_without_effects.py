@@ -43,7 +43,7 @@ async def outcome(run):
     return sorted(happened), "cleanup was skipped" in str((await run.info()).warnings)
 
 
-@pytest.mark.long(keep=8)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("waited_s", [0, 1, 5])
 @pytest.mark.parametrize("added", ADDED)
@@ -81,6 +81,7 @@ async def test_each_task_enters_its_added_block(cluster, client, delays_s):
         assert await outcome(run) == (["released a", "released b", "released c"], False)
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("is_at_block", [False, True])
 @pytest.mark.parametrize("before", HARMLESS)
 @simulated(contexts=True)

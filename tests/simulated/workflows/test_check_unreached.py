@@ -119,6 +119,7 @@ async def checks(client, define):
     return results
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize(("effect", "is_marked"), [(e, True) for e in EFFECTS] + [(e, False) for e in UNMARKED])
 @simulated()
 async def test_a_changed_effect_fails_the_check_behind_any_new_call(cluster, client, monkeypatch, effect, is_marked):

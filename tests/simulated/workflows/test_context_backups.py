@@ -29,6 +29,7 @@ async def edits_during_backup(agent):
     return await agent.read_context("plan")
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("nodes", "first_edit_s", "copy_s", "is_cut"),
     [

@@ -77,6 +77,7 @@ async def killed_in_edit(cluster, client, workflow, *, was_sent):
         await asyncio.gather(run.result(timeout_s=60), return_exceptions=True)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("was_sent", [False, True])
 @pytest.mark.parametrize("meanwhile", ["", "trim", "compact", "compact compact"])
 @simulated(contexts=True)

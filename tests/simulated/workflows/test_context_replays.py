@@ -68,6 +68,7 @@ async def edits_in_any_order(agent, form):
     return (await agent.read_context("plan"))["items"]
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("form", FORMS)
 @simulated(contexts=True)
 async def test_the_values_of_a_function_identify_its_edit(cluster, client, form):

@@ -127,6 +127,7 @@ async def test_by_default_each_repeated_effect_gets_one_stored_warning(cluster, 
     assert (caplog.text.count(warning), len(keys())) == (1, 3)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("decision", "result", "payments"), [("keep", "old", 1), ("repeat", "new", 2)])
 @simulated()
 async def test_a_strict_run_is_held_until_a_person_decides(cluster, client, decision, result, payments):
@@ -672,6 +673,7 @@ async def test_a_plain_run_warns_of_a_step_that_has_lost_once_per(cluster, clien
         assert caplog.text.count("has lost once_per") == 1
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("old", "new"), [("AP", "PA"), ("PA", "AP"), ("APB", "ABP"), ("ABP", "APB")])
 @simulated()
 async def test_a_changed_effect_that_moves_across_a_done_loop_gets_a_warning(cluster, client, caplog, old, new):

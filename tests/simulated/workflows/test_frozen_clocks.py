@@ -64,6 +64,7 @@ async def replace_leader(cluster, client, leader):
     await client.members.transfer_leadership(cluster.others(leader)[0])
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sleep", "receive", "ask"])
 @simulated(nodes=3)

@@ -36,6 +36,7 @@ async def with_trouble(agent, trouble):
     return type(error).__name__
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("trouble", "error", "attempts"), [("vault", "Unavailable", 2), ("exit", "RuntimeError", 1), ("deep", "Invalid", 1)]

@@ -89,6 +89,7 @@ async def held(client, *args):
     return run
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("how", "use"), [*(("one_call", use) for use in USES), ("two_calls", "nothing"), ("second_call", "effect")]
 )
@@ -130,6 +131,7 @@ async def cancel_until_held(run):
     await poll(is_held_for_cancel, within_s=100, what="the run is held before its cancel")
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("rolls_back", [True, False])
 @pytest.mark.parametrize(("how", "use"), [("one_call", "effect"), ("two_calls", "effect"), ("one_call", "choice")])
 @simulated()
@@ -165,6 +167,7 @@ async def test_a_run_warns_if_its_cleanup_gets_another_result_than_the_kept_effe
     assert ["undone the right thing" in each for each in (await run.info()).warnings] == [True]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("is_before_decision", [True, False])
 @pytest.mark.parametrize("changed", ["old prompt", "newest prompt"])
 @simulated()
@@ -277,6 +280,7 @@ async def delegates_review(agent, awaits_child):
     await post(draft)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("keeps", [True, False])
 @pytest.mark.parametrize("awaits_child", [True, False])
 @simulated(contexts=True)

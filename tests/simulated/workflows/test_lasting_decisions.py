@@ -48,6 +48,7 @@ async def occupied(client):
     return run
 
 
+@pytest.mark.long(keep=1)
 @each_decision
 @pytest.mark.parametrize("wait", ["permit", "next attempt"])
 @simulated()

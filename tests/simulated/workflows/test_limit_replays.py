@@ -32,6 +32,7 @@ async def asks_in_tools(agent, limits):
         return await asyncio.gather(*calls)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("limits", LIMITS)
 @simulated()
 async def test_all_parallel_tools_get_to_their_questions(cluster, client, limits):
@@ -124,6 +125,7 @@ async def waits_in_tools(agent, wait, count=2, busy_s=0):
         return (await asyncio.gather(*calls, tallystick.step(asyncio.sleep)(busy_s)))[:count]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("wait", "outcome"), [("ask_twice", [True, True]), ("ask_in_race", "answer"), ("ask_beside_step", [None, True])]
 )
@@ -185,6 +187,7 @@ async def mails(agent, limits):
     await agent.receive()
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("limits", LIMITS)
 @simulated()
 async def test_no_permit_wakes_a_held_run(cluster, client, limits):

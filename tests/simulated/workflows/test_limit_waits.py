@@ -145,6 +145,7 @@ async def of_customer(agent, key, count, is_nested):
     await (around_locked if is_nested else around_locked.__wrapped__)(key, count)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("count", "is_nested", "parked"), [(2, False, 0), (10, False, 9), (1, True, 9), (2, True, 9)])
 @simulated()
 async def test_waiting_runs_leave_their_worker_to_others(cluster, client, monkeypatch, count, is_nested, parked):
@@ -332,6 +333,7 @@ async def test_units_delay_the_next_call_only_in_their_own_namespace(cluster, cl
     assert [round(each - times[0]) for each in times] == [0, 0, 10]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("sizes", "most_s"), [([900] * 3, 121), ([1, 1000, 300, 300, 1, 600], 181), ([70] * 29, 125)])
 @simulated()
 async def test_no_period_gets_more_units_than_the_rate(cluster, client, sizes, most_s):

@@ -659,6 +659,7 @@ async def busy(seconds):
     await request.__wrapped__(None, seconds)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("old", "new", "expected_gaps"),
     [

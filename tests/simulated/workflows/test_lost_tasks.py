@@ -87,6 +87,7 @@ async def retried(client, kind, then="b"):
         yield run
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("kind", "then"), [(kind, "b") for kind in BY_ORDER | EQUAL] + [(kind, "summary") for kind in BY_ORDER]
 )

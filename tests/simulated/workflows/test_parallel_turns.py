@@ -31,6 +31,7 @@ async def slow_turn():
         return await loop.call("model/bot", 2, work, ONE_ATTEMPT)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("in_tool", [False, True])
 @pytest.mark.parametrize("wait", ["permit", "sleep", "ask", "receive"])
 @simulated()

@@ -88,6 +88,7 @@ async def test_a_winner_at_any_moment(cluster, client, loser, after_ms):
         )
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("loser", LOSERS)
 @simulated()

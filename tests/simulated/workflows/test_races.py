@@ -498,6 +498,7 @@ async def test_a_late_worker_collects_just_the_messages_that_came_before_the_tim
         assert await result_of(run) == [[0, 1, 2], 3]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("then", "is_late", "winner", "charges", "warnings"),

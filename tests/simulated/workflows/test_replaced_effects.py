@@ -234,6 +234,7 @@ async def tool_of_renamed_agent(_):
         loop.unsaved.withdraw()
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     "body",
     [

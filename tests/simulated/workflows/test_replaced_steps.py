@@ -66,6 +66,7 @@ async def answer(client, value=True):
     return None
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("own_id", [None, "review"])
 @pytest.mark.parametrize("decision", ["keep", "yes", "no", "rollback"])
 @simulated()
@@ -159,6 +160,7 @@ async def sends_later(agent, how):
     await agent.update({"status": "sent"})
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("repeats", [True, False])
 @pytest.mark.parametrize("how", ["write", "step"])
 @simulated()
@@ -354,6 +356,7 @@ async def waits_for_reply(agent, reply):
     await send(draft)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("changed", ["new prompt", "old and longer prompt"])
 @pytest.mark.parametrize("reply", REPLIES)
 @simulated()
@@ -459,6 +462,7 @@ async def edits_steps(agent, old, new):
     return None
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("old", "new", "warns"),
     [

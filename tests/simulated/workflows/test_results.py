@@ -119,6 +119,7 @@ async def with_deadline(agent, plans, **options):
         return "error"
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("plans", "return_exceptions", "winner"),
     [
@@ -209,6 +210,7 @@ async def in_a_circle(agent, name, return_exceptions):
     return [first, error.reason.value, last]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("name", ["lead", "other"])
 @pytest.mark.parametrize("return_exceptions", [True, False])
 @simulated()

@@ -58,6 +58,7 @@ async def fail(agent, given):
     raise ValueError(given)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("caller", "first", "second"),
@@ -162,6 +163,7 @@ async def start_unescaped(client, workflow, given):
         await client.agent("a").start(workflow, given, id="r")
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("padding", ["", "x" * 300_000], ids=["small", "payload"])
 @pytest.mark.parametrize("first", ["older", "plain", "with sources"])

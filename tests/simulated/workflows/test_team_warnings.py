@@ -47,6 +47,7 @@ async def do(agent, what, in_step, folder):
     await (tallystick.step(teamwork) if in_step else teamwork)()
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("what", "in_step", "warning"),
     [

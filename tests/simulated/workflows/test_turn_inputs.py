@@ -105,6 +105,7 @@ async def after_added_gather_in_parallel_races(agent):
     return await asyncio.gather(agent.sleep(5, key="beside"), handle())
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     "body",
     [
@@ -140,6 +141,7 @@ async def test_a_changed_step_before_a_new_turn_gives_no_warning(cluster, client
     assert not (await run.info()).warnings
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("changes_again", "is_in_child"), [(False, False), (True, False), (False, True), (True, True)])
 @simulated()
 async def test_a_decision_lasts_until_the_next_change(cluster, client, changes_again, is_in_child):
@@ -241,6 +243,7 @@ async def before_later_sibling(_agent):
     return (await asyncio.gather(slow_turn(), take_long()))[0]
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     "body",
     [reworded, same_result, before_step, beside_slow_task, beside_own_task, beside_orphaned_task, before_later_sibling],
@@ -337,6 +340,7 @@ async def repeat_until_it_goes_on(run):
         await run.resolve("repeat", hold=info.hold)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("failures", "options", "holds"),
     [
@@ -482,6 +486,7 @@ def with_one_key(old, new):
     return body
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(("old", "new"), [("p", "cp"), ("pq", "cpq"), ("pq", "pcq"), ("pq", "qp"), ("cp", "p")])
 @pytest.mark.parametrize("rolls_back", [True, False])
 @simulated()

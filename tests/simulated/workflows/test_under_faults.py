@@ -33,7 +33,7 @@ def test_a_seed_with_workflows_replays():
     assert run_seed(plan) == first
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("seed", [2, 3, 4, 7, 9])
 def test_a_generated_workflow_takes_one_way(seed):
     failure = run_workflow_seed(seed)

@@ -34,6 +34,7 @@ async def put(client, kind, value):
             plan.map("flags")["go"] = value
 
 
+@pytest.mark.long(keep=1)
 @KINDS
 @pytest.mark.parametrize("after_s", [0.5, 86400])
 @simulated(contexts=True)
@@ -194,6 +195,7 @@ async def races_a_timer(agent, kind):
     return (await agent.first(timer=agent.sleep(30), value=wait))[0]
 
 
+@pytest.mark.long(keep=1)
 @KINDS
 @pytest.mark.parametrize("is_late", [False, True])
 @simulated(contexts=True)
@@ -212,6 +214,7 @@ async def test_the_time_of_a_value_decides_if_no_worker_runs_at_the_deadline(clu
         assert isinstance(outcome, TimeoutError) if is_late else outcome == 1
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("awake_by", ["creation", "kill"])
 @pytest.mark.parametrize("is_late", [False, True])
 @simulated(contexts=True)

@@ -39,6 +39,7 @@ async def pay(what, *, effect_key):
 async def ship(order): ...
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("asks_done", [False, True])
 @pytest.mark.parametrize("installed", [(False, True, True), (True, False, True), (False,) * 3, (True,) * 3])
 @simulated()
