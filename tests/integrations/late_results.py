@@ -5,7 +5,8 @@ import threading
 
 import tallystick
 from tallystick.runs.current import CURRENT
-from tests.integrations.durable_scenario import world
+from tests.integrations.durable_scenario import simulate, world
+from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.simulated.workflows.harness import has_status
 from tests.wait import WITHIN_S, until
 
@@ -83,8 +84,49 @@ async def check_result_after_deadline(endpoints, namespace, turn, *, then_waits)
     return warning
 
 
-async def check_result_beside_error(folder, turn, *, is_caught):
+def check_tool_finishes_beside_error(turn, *, is_caught):
     """`turn(agent, ship, book)` calls both tools at once. The first fails while the second is at work."""
+    calls = []
+
+    async def ship() -> str:
+        """Ship the order."""
+        await asyncio.sleep(1)
+        calls.append("ship")
+        if calls.count("ship") == 1:
+            raise ConnectionError("down")
+        return "shipped"
+
+    async def book() -> str:
+        """Book the order."""
+        calls.append("book")
+        await asyncio.sleep(10)
+        calls.append("booked")
+        return "booked"
+
+    async def body(agent):
+        try:
+            return await turn(agent, ship, book)
+        except Exception:
+            if not is_caught:
+                raise
+        await agent.receive()
+        return "failed"
+
+    async def scenario(_cluster, client):
+        async with client.worker(replayed):
+            run = await (ann := client.agent("ann")).start(replayed)
+            await has_status(run, "waiting" if is_caught else "failed")
+            await (ann.send("go on") if is_caught else run.retry())
+            assert await run.result(timeout_s=30) == ("failed" if is_caught else "booked shipped")
+
+    PROGRAM["body"] = body
+    simulate(scenario)
+    assert calls == ["book", "ship", "booked"] + ["ship"] * (not is_caught)
+
+
+async def check_result_beside_error(folder, monkeypatch, turn, *, is_caught):
+    """Do the same with a blocking tool, which takes longer than the error waits."""
+    monkeypatch.setattr("tallystick.integrations._loops.parallel_tools.SETTLE_S", 0)
     has_begun, may_end, calls, turns = threading.Event(), threading.Event(), [], []
 
     def ship() -> str:

@@ -22,7 +22,12 @@ from tests.integrations import durable_scenario as scenario
 from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
-from tests.integrations.late_results import check_late_result, check_result_after_deadline, check_result_beside_error
+from tests.integrations.late_results import (
+    check_late_result,
+    check_result_after_deadline,
+    check_result_beside_error,
+    check_tool_finishes_beside_error,
+)
 from tests.integrations.loop_checks import (
     ENDINGS,
     PROGRAM,
@@ -741,7 +746,8 @@ async def test_a_blocking_tool_that_outlasts_a_deadline_leaves_a_warning(endpoin
 
 
 @pytest.mark.parametrize("has_session", [False, True])
-def test_a_retry_repeats_a_failed_tool_although_another_began_after_its_error(has_session, caplog):
+def test_a_retry_repeats_a_failed_tool_although_another_began_after_its_error(has_session, caplog, monkeypatch):
+    monkeypatch.setattr("tallystick.integrations._loops.parallel_tools.SETTLE_S", 0)
     calls = []
 
     async def mail() -> None:
@@ -775,21 +781,26 @@ def test_a_retry_repeats_a_failed_tool_although_another_began_after_its_error(ha
     assert "its model continues" not in caplog.text
 
 
+class Ordering(ScenarioModel):
+    async def get_response(self, **call):
+        results = sorted(each["output"] for each in call["input"] if "output" in each)
+        calls = [function_call(name, {}, call_id=name) for name in ("ship", "book")]
+        return await ScriptedModel([[assistant_message(" ".join(results))] if results else calls]).get_response(**call)
+
+
+async def ordering(_agent, ship, book):
+    tools = [function_tool(each, failure_error_function=None) for each in (ship, book)]
+    return await answer(Agent(name="bot", model=Ordering(), tools=tools))
+
+
 @pytest.mark.parametrize("is_caught", [False, True])
-async def test_a_blocking_tool_keeps_its_result_if_the_tool_beside_it_fails(tmp_path, is_caught):
-    class Ordering(ScenarioModel):
-        async def get_response(self, **call):
-            results = sorted(each["output"] for each in call["input"] if "output" in each)
-            calls = [function_call(name, {}, call_id=name) for name in ("ship", "book")]
-            return await ScriptedModel([[assistant_message(" ".join(results))] if results else calls]).get_response(
-                **call
-            )
+def test_a_tool_finishes_if_the_tool_beside_it_fails(is_caught):
+    check_tool_finishes_beside_error(ordering, is_caught=is_caught)
 
-    async def ordering(_agent, ship, book):
-        tools = [function_tool(each, failure_error_function=None) for each in (ship, book)]
-        return await answer(Agent(name="bot", model=Ordering(), tools=tools))
 
-    await check_result_beside_error(tmp_path, ordering, is_caught=is_caught)
+@pytest.mark.parametrize("is_caught", [False, True])
+async def test_a_blocking_tool_keeps_its_result_if_the_tool_beside_it_fails(tmp_path, monkeypatch, is_caught):
+    await check_result_beside_error(tmp_path, monkeypatch, ordering, is_caught=is_caught)
 
 
 async def test_a_blocking_tool_that_outlasts_a_cancel_keeps_its_result(endpoints, namespace):

@@ -11,7 +11,11 @@ from pydantic_ai.models.function import FunctionModel
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
-from tests.integrations.late_results import check_late_result, check_result_beside_error
+from tests.integrations.late_results import (
+    check_late_result,
+    check_result_beside_error,
+    check_tool_finishes_beside_error,
+)
 from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.subagent_limits import ONE
@@ -37,11 +41,17 @@ async def ordering(_agent, ship, book):
 
 
 @pytest.mark.parametrize("is_caught", [False, True])
-async def test_a_blocking_tool_keeps_its_result_if_the_tool_beside_it_fails(tmp_path, is_caught):
-    await check_result_beside_error(tmp_path, ordering, is_caught=is_caught)
+def test_a_tool_finishes_if_the_tool_beside_it_fails(is_caught):
+    check_tool_finishes_beside_error(ordering, is_caught=is_caught)
 
 
-async def test_a_late_result_leaves_the_call_to_the_next_attempt_of_a_step(tmp_path):
+@pytest.mark.parametrize("is_caught", [False, True])
+async def test_a_blocking_tool_keeps_its_result_if_the_tool_beside_it_fails(tmp_path, monkeypatch, is_caught):
+    await check_result_beside_error(tmp_path, monkeypatch, ordering, is_caught=is_caught)
+
+
+async def test_a_late_result_leaves_the_call_to_the_next_attempt_of_a_step(tmp_path, monkeypatch):
+    monkeypatch.setattr("tallystick.integrations._loops.parallel_tools.SETTLE_S", 0)
     calls, has_begun, is_repeated, has_warning = [], threading.Event(), threading.Event(), threading.Event()
 
     def ship() -> str:

@@ -202,7 +202,8 @@ class LoopInput:
     def _warn_of_other(self, what: str) -> None:
         self._replay.notes.warn(
             f"a replay gives a stored turn of agent {self._name!r} {what}. If they stand for another item, that item "
-            "has got the wrong turn. A new wording is harmless. Give each turn a key that names its item"
+            "has got the wrong turn. A new wording is harmless. If your own code starts that agent, give each turn a "
+            "key that names its item"
         )
 
     def _report_replaced_turn(self, label: str, place: JSON) -> None:

@@ -43,6 +43,7 @@ from tallystick.integrations._loops.options import (
     ONE_ATTEMPT,
     LoopOptions,
 )
+from tallystick.integrations._loops.parallel_tools import ParallelTools
 from tallystick.integrations._loops.ports import PortCheck
 from tallystick.integrations._loops.races import check_race, take_count
 from tallystick.integrations._loops.series import Series
@@ -112,6 +113,7 @@ class Loop:
     _repeats: set[str] = field(default_factory=set)
     """The places of the approvals whose calls replace stored ones."""
     _open_calls: dict[str, OpenCall] = field(default_factory=dict)
+    _tools: ParallelTools = field(default_factory=ParallelTools)
 
     @cached_property
     def tool_calls(self) -> ToolCalls:
@@ -196,6 +198,7 @@ class Loop:
             if first and call_parts(name)[2] == _SECOND_CALL and not end.is_made_again(first):
                 _scope().identity = first
             forget_ends_before_retry(outer)
+            self._tools.attempt_begins(_scope())
             if is_tool and retry.limit:
                 self._may_have_run[str(place)] = True
                 await outer.run.replay.log.store_begin(_scope().inside)
@@ -242,7 +245,8 @@ class Loop:
             if on_outcome:
                 self._open_calls[name] = OpenCall(on_outcome, only_asks)
             try:
-                result = await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
+                async with self._tools.calling(outer, name) if is_tool else nullcontext():
+                    result = await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
             except asyncio.CancelledError:
                 cut.set()
                 raise

@@ -5,21 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 
+from tallystick.integrations._loops.parallel_tools import LOOK_AGAIN_S, SETTLE_S
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.suspension import Wait, only_waits
 
 if TYPE_CHECKING:
     from tallystick.integrations.langgraph.graph_tasks import Part
-
-_LOOK_AGAIN_S: Final = 0.5
-_SETTLE_S: Final = 60.0
-"""How long an error or interrupt waits for the work beside it. A tool in an interrupted node has only its timeout."""
 
 
 class Settling(BaseCallbackHandler):
@@ -64,21 +61,21 @@ class Settling(BaseCallbackHandler):
             runners = {each.scope: each.runner for each in beside if each and each.runner and each.runner is not own}
             waits, now_s = self._execution.suspension.waits, self._execution.run.loop.time
             # A call that waits for a permit may get it from the work that finishes here, and would then be cut off.
-            earlier, until_s = {each for each in waits if not each.is_at_limit}, now_s() + _SETTLE_S
+            earlier, until_s = {each for each in waits if not each.is_at_limit}, now_s() + SETTLE_S
             while True:
                 is_patient = now_s() < until_s
                 lasting = [each for each in waits if each.question or each in earlier or not is_patient]
                 busy = {task for scope, task in runners.items() if not (task.done() or only_waits(scope, lasting))}
                 if busy and is_patient:
-                    await asyncio.wait(busy, timeout=_LOOK_AGAIN_S)
+                    await asyncio.wait(busy, timeout=LOOK_AGAIN_S)
                 elif isinstance(error, GraphInterrupt) and self._has_busy_tool(part, busy, lasting):
                     with suppress(TimeoutError):
-                        await asyncio.wait_for(self._part_has_ended.wait(), _LOOK_AGAIN_S)
+                        await asyncio.wait_for(self._part_has_ended.wait(), LOOK_AGAIN_S)
                 else:
                     break
 
     def _has_busy_tool(self, part: Part, busy: set[asyncio.Task[Any]], waits: list[Wait]) -> bool:
-        """Return whether a tool of a task is at work. If it interrupts too, it could take another's answer."""
+        """Return whether a tool of a task is at work. However late it interrupts, it could take another's answer."""
         tools = (each for each in map(self._open.get, [*part.inner]) if each and each.label.startswith("tool/"))
         return any(each.runner in busy if each.runner else not only_waits(each.scope, waits) for each in tools)
 
@@ -87,15 +84,15 @@ class Settling(BaseCallbackHandler):
         if not ((part := self._open.get(run_id)) and part.runner and isinstance(error, Exception)):
             return
         waits, now_s = self._execution.suspension.waits, self._execution.run.loop.time
-        until_s = now_s() + _SETTLE_S
+        until_s = now_s() + SETTLE_S
         while run_id in self._open and (runners := self._subgraph_runners(part)):
             tasks = [*filter(None, runners)]
             is_stuck = now_s() >= until_s or only_waits(part.scope, [each for each in waits if each.question])
             if is_stuck and not (tasks and isinstance(error, GraphInterrupt)):  # As for the tasks beside an interrupt.
                 break
-            await (asyncio.wait(tasks, timeout=_LOOK_AGAIN_S) if tasks else asyncio.sleep(_LOOK_AGAIN_S))
+            await (asyncio.wait(tasks, timeout=LOOK_AGAIN_S) if tasks else asyncio.sleep(LOOK_AGAIN_S))
         if cancelled := self.cancel_subgraphs(part):
-            await asyncio.wait(cancelled, timeout=_SETTLE_S)
+            await asyncio.wait(cancelled, timeout=SETTLE_S)
 
     def _subgraph_runners(self, part: Part) -> list[asyncio.Task[Any] | None]:
         return [

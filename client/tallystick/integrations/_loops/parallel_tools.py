@@ -1,0 +1,61 @@
+"""Let the tools beside a failed one finish. A framework would cancel them, and a retry would repeat their effects."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from tallystick.errors import TallystickError
+from tallystick.runs.dry_runs import is_dry_run
+from tallystick.runs.scope import Scope
+from tallystick.workflows.execution import Execution, execution_of
+from tallystick.workflows.suspension import only_waits
+
+LOOK_AGAIN_S: Final = 0.5
+"""How often an error looks whether the work beside it has come to a wait, for which there is no event."""
+SETTLE_S: Final = 60.0
+"""How long an error waits for the work beside it."""
+
+
+class ParallelTools:
+    """The open tool calls of one loop."""
+
+    def __init__(self) -> None:
+        self._open: dict[str, Scope | None] = {}
+        """By the name of each call, the scope of its attempt once that has begun."""
+        self._has_ended = asyncio.Event()
+
+    def attempt_begins(self, scope: Scope) -> None:
+        """Record that the code of a tool starts."""
+        if scope.inside in self._open:
+            self._open[scope.inside] = scope
+
+    @asynccontextmanager
+    async def calling(self, outer: Scope, name: str) -> AsyncIterator[None]:
+        """Let the block make a call. Its error is held back until the other calls have ended or only wait."""
+        self._open[name] = None
+        try:
+            try:
+                yield
+            finally:
+                self._open.pop(name, None)
+                self._has_ended.set()
+                self._has_ended.clear()
+        except Exception as error:
+            if (execution := execution_of(outer)) and not (isinstance(error, TallystickError) or is_dry_run()):
+                await self._settle(execution, outer)
+            raise
+
+    async def _settle(self, execution: Execution, outer: Scope) -> None:
+        with suppress(TimeoutError), execution.suspension.calling(outer):
+            async with asyncio.timeout(SETTLE_S):
+                while self._has_busy_call(execution):
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(self._has_ended.wait(), LOOK_AGAIN_S)
+
+    def _has_busy_call(self, execution: Execution) -> bool:
+        # A call that waits for a permit may be about to get that of the failed one, and would then be cut off.
+        waits = [each for each in execution.suspension.waits if not each.is_at_limit]
+        return any(not (scope and only_waits(scope, waits)) for scope in self._open.values())
