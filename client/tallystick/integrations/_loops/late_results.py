@@ -71,9 +71,7 @@ async def call_blocking(
     async def store() -> JSON:
         result = await task
         await execution.suspension.check_not_over()
-        await (
-            replay.notes.write()
-        )  # They tell a replay that the code has got the cancel or the error, and not this result.
+        await replay.notes.write()  # They tell a replay that the code hasn't got this result.
         cause = Origin(outer=",".join(each.id for each in scope.chain[1:-1])).cause
         return await replay.log.step(scope.inside, returning(result), repeats=True, cause=cause)
 

@@ -36,6 +36,9 @@ class StepOptions(TypedDict, total=False):
 
     As with nested steps, the innermost call's `attempts` win. A subagent's failed model call gets only those in
     `model_calls`, and doesn't make the tool around it run again.
+
+    If a tool's last error would end the turn, the tools beside it get up to a minute to finish, so that a retry doesn't
+    repeat them.
     """
 
     attempts: int
