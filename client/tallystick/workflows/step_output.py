@@ -10,6 +10,7 @@ import orjson
 
 from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.identity import function_in
@@ -51,11 +52,11 @@ class StepOutput:
 
     def add(self, scope: Scope, kind: OutputKind.ValueType, value: object) -> None:
         """Add an event. Any thread may call this."""
-        text = self._store.values.text(to_json(value))
+        value = to_json(value)
         if scope.inside and not scope.attempt:  # It is the effect of `agent.step`.
             self.begin_attempt(scope, int(self._stored.has_run_before))
         if not (scope.inside and kind == OUTPUT_KIND_VALUE and (guard := scope.run.replay.guard)):
-            self._add(scope, kind, text)
+            self._add(scope, kind, value)
             return
         with self._streaming:
             for outer in scope.chain[1:-1]:
@@ -64,7 +65,7 @@ class StepOutput:
                 self._add_pieces(scope, self._streams.setdefault(scope, TextStream(guard.redaction)).add(value))
             else:
                 self.end_text(scope)
-                self._add(scope, kind, text)
+                self._add(scope, kind, value)
 
     def end_text(self, scope: Scope) -> None:
         """Add the text that an attempt has held back, because it might have been the beginning of a secret."""
@@ -74,9 +75,10 @@ class StepOutput:
 
     def _add_pieces(self, scope: Scope, pieces: list[str]) -> None:
         for piece in pieces:
-            self._add(scope, OUTPUT_KIND_VALUE, self._store.values.text(piece))
+            self._add(scope, OUTPUT_KIND_VALUE, piece)
 
-    def _add(self, scope: Scope, kind: OutputKind.ValueType, text: bytes) -> None:
+    def _add(self, scope: Scope, kind: OutputKind.ValueType, value: JSON) -> None:
+        text = self._store.values.text(value)
         if not scope.inside:  # The node knows it by this name if an earlier execution has emitted it.
             digest = digest_of([kind, text.decode()])
             step = f"{digest}:{scope.counts.next(digest)}"
