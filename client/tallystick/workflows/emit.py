@@ -42,10 +42,11 @@ def emit(value: object) -> Emitted:
     A step that is cancelled keeps its output, unless a step around it fails. If an outer step is attempted again, the
     output of a finished inner step is reset and sent again, unless it has more than a few thousand values or 512 KiB.
 
-    A resolved secret is redacted even if it is spread over several strings that one step emits. A string that ends in
-    at least the first four characters of a secret therefore waits for the step's next value or its result, and is
-    dropped if the step is cancelled. If up to three characters have already been stored, `{{redacted:secret}}` replaces
-    the rest of the secret.
+    A resolved secret is redacted even if it is spread over several strings that one step emits in a row. Emit a model's
+    tokens as plain strings for that, with no other value or output of an inner step between them. A string that ends in
+    at least the first four characters of a secret waits for the step's next value or its result, and is dropped if the
+    step is cancelled. If up to three characters have already been stored, `{{redacted:secret}}` replaces the rest of
+    the secret.
 
     Outside a workflow, the call does nothing. That includes the threads of an ordinary pool, which get a warning as
     with `usage`. Async code may await the call, which lets other tasks run.
