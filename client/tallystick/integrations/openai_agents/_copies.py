@@ -239,11 +239,11 @@ class DurableCopies:
                     elif event.type == "response.completed":
                         response = event.response
             except agents.ModelBehaviorError as error:
-                raise error from _outage_in(last) or error.__cause__
+                raise error from _transient_cause(last) or error.__cause__
             if response is None:
                 kind = last.type if last else "no event"
                 problem = f"the model's stream ended with {kind}, and has no complete response"
-                raise agents.ModelBehaviorError(problem) from _outage_in(last)
+                raise agents.ModelBehaviorError(problem) from _transient_cause(last)
             settings = args[2] if len(args) > 2 else kwargs["model_settings"]
             # The SDK hides a compatible server's finish reason, but the usage comes after that.
             if isinstance(model, agents.OpenAIChatCompletionsModel) and not response.usage:
@@ -517,7 +517,7 @@ def _copy(original: T, **attributes: object) -> T:
     return made
 
 
-def _outage_in(last: Any) -> ConnectionError | None:
+def _transient_cause(last: Any) -> ConnectionError | None:
     """Return a cause that makes the error of a stream with this last event transient, if a later one may succeed."""
     kind = getattr(last, "type", "")
     if kind in ("error", "response.error", "response.failed"):

@@ -48,7 +48,8 @@ class OutdatedDecisions:
         """The stored effects that the code has asked for since a step may have been replaced."""
         self._seqs_after_output: list[int] = []
         """Where calls began that have followed output since then. Their executions have emitted at that place too."""
-        self._has_emitted = self._has_any_output = False
+        self._has_output = self._has_suspect_output = False
+        """Whether the workflow's own code has emitted anything, and whether it has since a step may have changed."""
         self._effects_at_cleanup = 0
         self._has_message = self._has_awaited_others = False
         self._asked_seqs: set[int] = set()
@@ -69,19 +70,19 @@ class OutdatedDecisions:
             self._has_awaited_others |= call.label in _AWAITS_OTHERS
             if self._replay.is_effect(call) and (stored := self._stored.get(call.name)):
                 self._effects.append(stored)
-            elif self._has_emitted:
+            elif self._has_suspect_output:
                 note = self._notes.get(WAIT, call.key) or self._notes.get(BEGUN, _sleep_key(call.name))
                 if begun := note or self._stored.get(call.name):
                     self._seqs_after_output.append(begun.seq)
 
     def code_emits(self, root: Scope) -> None:
         """Record that the workflow's own code emits a value. Any thread may call this."""
-        self._has_any_output = True
-        self._has_emitted = self._has_emitted or self._steps.count_suspects(root) > 0
+        self._has_output = True
+        self._has_suspect_output = self._has_suspect_output or self._steps.count_suspects(root) > 0
 
     async def sleep_begins(self, name: str) -> None:
         """Note that a sleep until a given time has followed output, since that sleep stores no deadline."""
-        if self._has_any_output and not self._notes.get(BEGUN, key := _sleep_key(name)):
+        if self._has_output and not self._notes.get(BEGUN, key := _sleep_key(name)):
             self._notes.add(BEGUN, key, {})
             await self._notes.write()
 
