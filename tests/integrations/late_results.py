@@ -2,12 +2,13 @@
 
 import asyncio
 import threading
+from contextlib import suppress
 
 import tallystick
 from tallystick.runs.current import CURRENT
 from tests.integrations.durable_scenario import simulate, world
-from tests.integrations.loop_checks import PROGRAM, replayed
-from tests.simulated.workflows.harness import has_status
+from tests.integrations.loop_checks import PROGRAM, execute, replayed
+from tests.simulated.workflows.harness import has_status, killed_afterwards, poll
 from tests.wait import WITHIN_S, until
 
 
@@ -122,6 +123,86 @@ def check_tool_finishes_beside_error(turn, *, is_caught):
     PROGRAM["body"] = body
     simulate(scenario)
     assert calls == ["book", "ship", "booked"] + ["ship"] * (not is_caught)
+
+
+def _failing_and_slow_tool(calls):
+    async def ship() -> str:
+        """Ship the order."""
+        await asyncio.sleep(1)
+        calls.append("ship")
+        raise ConnectionError("down")
+
+    async def book() -> str:
+        """Book the order."""
+        calls.append("book")
+        await asyncio.sleep(100)
+        calls.append("booked")
+        return "booked"
+
+    return ship, book
+
+
+def check_cancel_beside_error(turn, *, is_killed_first):
+    """Cancel such a turn while its error waits. The worker dies before the cancel, or else during the cleanup."""
+    calls = []
+
+    @tallystick.step
+    async def undo(effect_key):
+        calls.append("undo")
+        await asyncio.sleep(5)
+        calls.append("undone")
+
+    async def body(agent):
+        try:
+            await turn(agent, *_failing_and_slow_tool(calls))
+        finally:
+            await undo()
+
+    async def has_called(name):
+        async def look():
+            return name in calls
+
+        await poll(look, within_s=20, what=f"a call of {name}")
+        await asyncio.sleep(1)  # Its outcome or its begin is stored meanwhile.
+
+    async def scenario(cluster, client):
+        async with killed_afterwards(cluster, replayed):
+            run = await client.agent("ann").start(replayed)
+            await has_called("ship")
+            if not is_killed_first:
+                await run.cancel()
+                await has_called("undo")
+        if is_killed_first:
+            await run.cancel()
+        async with client.worker(replayed):
+            await has_called("undone")
+            await has_status(run, "cancelled")
+
+    PROGRAM["body"] = body
+    simulate(scenario)
+    assert calls == ["book", "ship", *["undo"] * (not is_killed_first), "undo", "undone"]
+
+
+def check_deadline_beside_error(turn):
+    """Let such a turn lose a race while its error waits, and replay that."""
+    calls = []
+
+    async def body(agent):
+        return (await agent.first(turn=turn(agent, *_failing_and_slow_tool(calls)), late=agent.sleep(10)))[0]
+
+    assert (execute(body), calls) == ("late", ["book", "ship"])
+
+
+def check_slow_tool_beside_error(turn):
+    """A tool that takes longer than the error waits is cut off with a warning."""
+    calls = []
+
+    async def body(agent):
+        with suppress(Exception):  # OpenAI's SDK wraps the error.
+            return await turn(agent, *_failing_and_slow_tool(calls))
+
+    assert (execute(body), calls) == (None, ["book", "ship"])
+    assert sum(each.startswith("tool/book was still at work") for each in PROGRAM["warnings"]) == 1
 
 
 async def check_result_beside_error(folder, monkeypatch, turn, *, is_caught):

@@ -288,7 +288,7 @@ class Cancellation:
     def may_first_reach(self, call: Call) -> bool:
         """Return whether no execution has got the cancel yet, and none has got past this call without an outcome."""
         is_passed = self._note(_LEFT, call.key) or self._notes.get(CANCELLED, _own_key(call))
-        return self._is_pending and not (self._earlier or is_passed)
+        return self.is_pending and not (self._earlier or is_passed)
 
     def came_before(self, call: Call) -> bool:
         """Return whether an earlier execution got the cancel before the stored outcome of this call."""
@@ -300,7 +300,7 @@ class Cancellation:
 
     async def hold(self, call: Call) -> None:
         """Raise the cancel in a call that has no outcome yet, if it is due. Return if it belongs to other calls."""
-        if self._is_pending and not self._code.is_blocking:
+        if self.is_pending and not self._code.is_blocking:
             self._held[call.key] = self._loop.create_future()
             try:
                 self._tell_news()
@@ -312,7 +312,7 @@ class Cancellation:
                 raise Cancelled from None
             finally:
                 del self._held[call.key]
-        elif self.early and self._is_pending and self._earlier is None:
+        elif self.early and self.is_pending and self._earlier is None:
             self.early.warn_if_early()
         if self._code.is_blocking or not call.has_outcome:
             self.raise_in_thread(call.name)
@@ -386,7 +386,7 @@ class Cancellation:
         if not self._code.is_blocking:
             return self.is_delivered and self._threads.is_due(task)
         # If an earlier execution got it in a call that has not come yet, another thread may still make that call.
-        is_first = self._is_pending and (self._earlier is None or len(self._scope.run.threads) <= 1)
+        is_first = self.is_pending and (self._earlier is None or len(self._scope.run.threads) <= 1)
         return is_first or (self.is_wanted and self._threads.is_due(task))
 
     def _take_in_threads(self, tasks: dict[str, PoolTask | None]) -> None:
@@ -514,7 +514,8 @@ class Cancellation:
     # Both
 
     @property
-    def _is_pending(self) -> bool:
+    def is_pending(self) -> bool:
+        """Whether the run is cancelled, and its code has yet to get that cancel."""
         return self.is_wanted and not self.is_delivered
 
     def _note_place(self, keys: list[str]) -> None:

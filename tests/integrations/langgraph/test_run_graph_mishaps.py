@@ -330,6 +330,24 @@ async def test_an_error_does_not_wait_for_a_tool_that_begins_to_ask_beside_it(an
         await run.result(timeout_s=60)
 
 
+async def test_a_tool_that_outlasts_the_wait_of_an_error_leaves_a_warning(ann, monkeypatch):
+    monkeypatch.setattr("tallystick.integrations.langgraph.graph_settling.SETTLE_S", 0)
+
+    @tool
+    async def broken() -> None:
+        """Fail once the other tool is at work."""
+        await until(lambda: "begin" in EVENTS)
+        raise ConnectionError
+
+    run = await start(ann, create_agent(Script(replies=[calling("broken", "book")]), [broken, book]))
+    try:
+        with pytest.raises(ConnectionError):
+            await run.result(timeout_s=60)
+    finally:
+        MAY_BOOK.set()
+    assert sum(each.startswith("tool/book was still at work") for each in (await run.info()).warnings) == 1
+
+
 async def test_an_error_of_middleware_does_not_repeat_its_tool(ann):
     @wrap_tool_call
     async def audit(request, handler):

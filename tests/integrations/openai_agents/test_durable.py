@@ -23,9 +23,12 @@ from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import (
+    check_cancel_beside_error,
+    check_deadline_beside_error,
     check_late_result,
     check_result_after_deadline,
     check_result_beside_error,
+    check_slow_tool_beside_error,
     check_tool_finishes_beside_error,
 )
 from tests.integrations.loop_checks import (
@@ -796,6 +799,22 @@ async def ordering(_agent, ship, book):
 @pytest.mark.parametrize("is_caught", [False, True])
 def test_a_tool_finishes_if_the_tool_beside_it_fails(is_caught):
     check_tool_finishes_beside_error(ordering, is_caught=is_caught)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("is_killed_first", [True, False])
+def test_a_cancel_reaches_a_turn_whose_error_waits_for_another_tool(is_killed_first):
+    check_cancel_beside_error(ordering, is_killed_first=is_killed_first)
+
+
+@pytest.mark.long
+def test_a_deadline_ends_a_turn_whose_error_waits_for_another_tool():
+    check_deadline_beside_error(ordering)
+
+
+@pytest.mark.long
+def test_a_tool_that_outlasts_that_wait_leaves_a_warning():
+    check_slow_tool_beside_error(ordering)
 
 
 @pytest.mark.parametrize("is_caught", [False, True])

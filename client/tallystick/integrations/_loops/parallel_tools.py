@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Final
 
 from tallystick.errors import TallystickError
 from tallystick.runs.dry_runs import is_dry_run
+from tallystick.runs.identity import function_in
 from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import Execution, execution_of
 from tallystick.workflows.suspension import only_waits
@@ -49,13 +50,28 @@ class ParallelTools:
             raise
 
     async def _settle(self, execution: Execution, outer: Scope) -> None:
-        with suppress(TimeoutError), execution.suspension.calling(outer):
-            async with asyncio.timeout(SETTLE_S):
-                while self._has_busy_call(execution):
-                    with suppress(TimeoutError):
-                        await asyncio.wait_for(self._has_ended.wait(), LOOK_AGAIN_S)
+        now_s = outer.run.loop.time
+        until_s = now_s() + SETTLE_S
+        while busy := self._busy_calls(execution):
+            # A replay holds the other calls back for the run's cancel, which comes only when no call can return.
+            awaits_cancel = execution.cancellation.is_pending and not execution.suspension.over.done()
+            if now_s() >= until_s and not awaits_cancel:
+                for name in busy:
+                    if self._open[name] and not execution.cancellation.open_job(name):  # A thread has its own warning.
+                        warn_of_slow_work(execution, function_in(name))
+                return
+            with nullcontext() if awaits_cancel else execution.suspension.calling(outer), suppress(TimeoutError):
+                await asyncio.wait_for(self._has_ended.wait(), LOOK_AGAIN_S)
 
-    def _has_busy_call(self, execution: Execution) -> bool:
+    def _busy_calls(self, execution: Execution) -> list[str]:
         # A call that waits for a permit may be about to get that of the failed one, and would then be cut off.
         waits = [each for each in execution.suspension.waits if not each.is_at_limit]
-        return any(not (scope and only_waits(scope, waits)) for scope in self._open.values())
+        return [name for name, scope in self._open.items() if not (scope and only_waits(scope, waits))]
+
+
+def warn_of_slow_work(execution: Execution, label: str) -> None:
+    """Give the run a warning that an error no longer waits for this tool or task."""
+    execution.run.replay.notes.warn(
+        f"{label} was still at work a minute after a tool or task beside it had failed. If that error has ended the "
+        "turn, a retry may repeat this work, so check its effect first"
+    )

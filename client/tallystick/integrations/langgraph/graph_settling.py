@@ -11,7 +11,8 @@ from uuid import UUID
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 
-from tallystick.integrations._loops.parallel_tools import LOOK_AGAIN_S, SETTLE_S
+from tallystick.integrations._loops.parallel_tools import LOOK_AGAIN_S, SETTLE_S, warn_of_slow_work
+from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.suspension import Wait, only_waits
 
@@ -73,6 +74,14 @@ class Settling(BaseCallbackHandler):
                         await asyncio.wait_for(self._part_has_ended.wait(), LOOK_AGAIN_S)
                 else:
                     break
+            if not isinstance(error, GraphBubbleUp):
+                self._warn_of_slow_work([scope for scope, task in runners.items() if task in busy])
+
+    def _warn_of_slow_work(self, scopes: list[Scope]) -> None:
+        for scope in scopes:
+            labels = [each.label for each in [*self._open.values()] if scope in each.scope.chain]
+            for label in [each for each in labels if each.startswith("tool/")] or labels[:1]:
+                warn_of_slow_work(self._execution, label)
 
     def _has_busy_tool(self, part: Part, busy: set[asyncio.Task[Any]], waits: list[Wait]) -> bool:
         """Return whether a tool of a task is at work. However late it interrupts, it could take another's answer."""
