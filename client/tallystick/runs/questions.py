@@ -374,6 +374,20 @@ class Questions:
                     count += 1
         return count
 
+    async def withdraw_unanswered(self, agent: str, question_id: str) -> bool:
+        """End a question, unless it has got an answer by then. Return whether it is gone."""
+        log = self._agent(question_log(agent, question_id))
+        try:
+            state, read = await self._state(log, question_id)
+            if _ANSWER in state:
+                return False
+            await log.delete(expected_seq=read.seq)
+        except Conflict:
+            return False
+        except NotFound:
+            pass
+        return True
+
     async def withdraw_of_other_run(self, question: Question) -> None:
         """End the question that an earlier run has left behind with the id of this one, if there is one."""
         log = self._agent(question_log(question.agent, question.id))

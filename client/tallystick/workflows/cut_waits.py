@@ -165,7 +165,8 @@ class CutWaits:
         except TimeoutError:
             self._notes.withdraw(filter(None, [self._notes.get(ASKED, self._questions[question_id].value["asked"])]))
             await self._notes.write()
-            await self._people.withdraw(self._agent, question_id=question_id)
+            if not await self._people.withdraw_unanswered(self._agent, question_id):
+                return  # An answer has come meanwhile, which the caller's next look finds.
         self._notes.withdraw([self._questions.pop(question_id)])
 
 
