@@ -33,6 +33,7 @@ from tallystick.workflows.restores import Restore
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
+from tallystick.workflows.tool_cleanups import warn_of_tool_cleanup
 from tallystick.workflows.values import Suspended
 
 RUN_CALLS: Final = 10_000
@@ -202,6 +203,8 @@ class WorkflowControl:
             self._suspension.raise_if_lost(error)  # The look-up may have failed.
             if is_cancel(error):
                 self._cancellation.note_cancel(call)
+            if call.caller.handling is not None and _may_undo(call) and not self._suspension.over.done():
+                warn_of_tool_cleanup(call, error, is_run_cancelled=self._cancellation.is_delivered)
         finally:
             self._cancellation.call_ends(call, error)
             self._count_call(call, -1)
