@@ -1,11 +1,14 @@
-"""Tests of blocking tools that outlast their turns."""
+"""Tests of tools that outlast their turns, or the errors of the tools beside them."""
 
 import asyncio
 import threading
 from contextlib import suppress
 
+import pytest
+
 import tallystick
 from tallystick.runs.current import CURRENT
+from tallystick.runs.questions import Questions
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.simulated.workflows.harness import has_status, killed_afterwards, poll
@@ -203,6 +206,89 @@ def check_slow_tool_beside_error(turn):
 
     assert (execute(body), calls) == (None, ["book", "ship"])
     assert sum(each.startswith("tool/book was still at work") for each in PROGRAM["warnings"]) == 1
+
+
+def check_first_error_wins(turn):
+    """Both tools fail. The workflow gets the earlier error, and one retry makes both calls again."""
+    calls = []
+
+    @tallystick.step(attempts=1)
+    async def fail_once(name, after_s):
+        await asyncio.sleep(after_s)
+        calls.append(name)
+        if calls.count(name) == 1:
+            raise ConnectionError(f"{name} is down")
+        return name
+
+    async def ship() -> str:
+        """Ship the order."""
+        return await fail_once("ship", 3)
+
+    async def book() -> str:
+        """Book the order."""
+        return await fail_once("book", 1)
+
+    async def scenario(_cluster, client):
+        async with client.worker(replayed):
+            run = await client.agent("ann").start(replayed)
+            with pytest.raises(Exception, match="book is down"):
+                await run.result(timeout_s=30)
+            await run.retry()
+            assert await run.result(timeout_s=30) == "book ship"
+
+    PROGRAM["body"] = lambda agent: turn(agent, ship, book)
+    simulate(scenario)
+    assert calls == ["book", "ship"] * 2
+
+
+def check_cleanup_beside_error(turn):
+    """A waiting tool is cut off by the error of another. Return whether it has cleaned up, and its warning."""
+    ship, _ = _failing_and_slow_tool(calls := [])
+
+    @tallystick.step
+    async def release(effect_key):
+        await asyncio.sleep(1)
+        calls.append("released")
+
+    async def book() -> str:
+        """Book the order."""
+        try:
+            await tallystick.current_run().agent.sleep(100)
+        finally:
+            await release()
+
+    async def body(agent):
+        with suppress(Exception):
+            return await turn(agent, ship, book)
+
+    execute(body)
+    (warning,) = (each for each in PROGRAM["warnings"] if each.startswith("tool/book was cut off"))
+    return "released" in calls, warning
+
+
+def check_answer_during_withdrawal(turn, monkeypatch):
+    """A tool's question is answered just as the run withdraws it. The retry gets that answer, and doesn't ask again."""
+    calls, withdraw = [], Questions.withdraw_unanswered
+
+    async def answer_first(questions, agent, question_id):
+        await questions.answer(question_id, answer=True, agent=agent, timeout_s=None)
+        return await withdraw(questions, agent, question_id)
+
+    async def ship() -> str:
+        """Ship the order."""
+        await asyncio.sleep(0.5)
+        calls.append("ship")
+        if len(calls) == 1:
+            raise ConnectionError("down")
+        return "shipped"
+
+    async def book() -> str:
+        """Book the order."""
+        await asyncio.sleep(2 * len(calls))  # In the retry, another call comes first.
+        return str(await tallystick.current_run().agent.ask("May I?"))
+
+    monkeypatch.setattr(Questions, "withdraw_unanswered", answer_first)
+    assert execute(lambda agent: turn(agent, ship, book), retries=1) == "True shipped"
 
 
 async def check_result_beside_error(folder, monkeypatch, turn, *, is_caught):

@@ -23,8 +23,11 @@ from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import (
+    check_answer_during_withdrawal,
     check_cancel_beside_error,
+    check_cleanup_beside_error,
     check_deadline_beside_error,
+    check_first_error_wins,
     check_late_result,
     check_result_after_deadline,
     check_result_beside_error,
@@ -815,6 +818,22 @@ def test_a_deadline_ends_a_turn_whose_error_waits_for_another_tool():
 @pytest.mark.long
 def test_a_tool_that_outlasts_that_wait_leaves_a_warning():
     check_slow_tool_beside_error(ordering)
+
+
+def test_the_first_of_two_errors_ends_the_turn():
+    check_first_error_wins(ordering)
+
+
+@pytest.mark.long
+def test_a_cleanup_in_a_tool_that_an_error_cuts_off_leaves_a_warning():
+    has_cleaned_up, warning = check_cleanup_beside_error(ordering)
+    assert has_cleaned_up
+    assert "a retry still counts them as done" in warning
+
+
+@pytest.mark.long
+def test_an_answer_is_kept_if_it_comes_while_its_question_is_withdrawn(monkeypatch):
+    check_answer_during_withdrawal(ordering, monkeypatch)
 
 
 @pytest.mark.parametrize("is_caught", [False, True])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext, suppress
-from typing import Final
+from typing import Any, Final, cast
 
 from tallystick.errors import TallystickError
 from tallystick.runs.dry_runs import is_dry_run
@@ -20,6 +20,31 @@ SETTLE_S: Final = 60.0
 """How long an error waits for the work beside it."""
 
 
+class ErrorOrder:
+    """Lets the first of several parallel errors reach the framework first, although it has waited for the others."""
+
+    def __init__(self, execution: Execution, outer: Scope) -> None:
+        self._execution, self._outer = execution, outer
+        self._held: dict[asyncio.Event, Exception] = {}
+        """The errors in their order, each by the event that is set when it is no longer held back."""
+
+    @asynccontextmanager
+    async def holding(self, error: Exception, runner: asyncio.Task[Any]) -> AsyncIterator[Exception | None]:
+        """Let the block hold back the error of a task. It gets the first earlier error, and ends only after those."""
+        first, before = next(iter(self._held.values()), None), next(reversed(self._held), None)
+        self._held[own := asyncio.Event()] = error
+        try:
+            yield first
+            if before:
+                await before.wait()
+                with self._execution.suspension.calling(self._outer):
+                    # Unless the framework handles that error, it cancels this task now.
+                    await asyncio.wait([runner], timeout=LOOK_AGAIN_S)
+        finally:
+            del self._held[own]
+            own.set()
+
+
 class ParallelTools:
     """The open tool calls of one loop."""
 
@@ -27,6 +52,7 @@ class ParallelTools:
         self._open: dict[str, Scope | None] = {}
         """By the name of each call, the scope of its attempt once that has begun."""
         self._has_ended = asyncio.Event()
+        self._errors: ErrorOrder | None = None
 
     def attempt_begins(self, scope: Scope) -> None:
         """Record that the code of a tool starts."""
@@ -46,7 +72,11 @@ class ParallelTools:
                 self._has_ended.clear()
         except Exception as error:
             if (execution := execution_of(outer)) and not (isinstance(error, TallystickError) or is_dry_run()):
-                await self._settle(execution, outer)
+                self._errors = self._errors or ErrorOrder(execution, outer)
+                async with self._errors.holding(error, cast("asyncio.Task[Any]", asyncio.current_task())) as first:
+                    if first is not None:
+                        outer.failures.retry_together(error, first)
+                    await self._settle(execution, outer)
             raise
 
     async def _settle(self, execution: Execution, outer: Scope) -> None:
@@ -56,9 +86,8 @@ class ParallelTools:
             # A replay holds the other calls back for the run's cancel, which comes only when no call can return.
             awaits_cancel = execution.cancellation.is_pending and not execution.suspension.over.done()
             if now_s() >= until_s and not awaits_cancel:
-                for name in busy:
-                    if self._open[name] and not execution.cancellation.open_job(name):  # A thread has its own warning.
-                        warn_of_slow_work(execution, function_in(name))
+                for name in filter(self._open.get, busy):
+                    warn_of_slow_work(execution, function_in(name))
                 return
             with nullcontext() if awaits_cancel else execution.suspension.calling(outer), suppress(TimeoutError):
                 await asyncio.wait_for(self._has_ended.wait(), LOOK_AGAIN_S)
@@ -73,5 +102,5 @@ def warn_of_slow_work(execution: Execution, label: str) -> None:
     """Give the run a warning that an error no longer waits for this tool or task."""
     execution.run.replay.notes.warn(
         f"{label} was still at work a minute after a tool or task beside it had failed. If that error has ended the "
-        "turn, a retry may repeat this work, so check its effect first"
+        "turn, a cleanup may have overtaken this work, and a retry may repeat it, so check its effect"
     )

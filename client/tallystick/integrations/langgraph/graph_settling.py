@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -11,7 +11,7 @@ from uuid import UUID
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 
-from tallystick.integrations._loops.parallel_tools import LOOK_AGAIN_S, SETTLE_S, warn_of_slow_work
+from tallystick.integrations._loops.parallel_tools import LOOK_AGAIN_S, SETTLE_S, ErrorOrder, warn_of_slow_work
 from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.suspension import Wait, only_waits
@@ -35,10 +35,14 @@ class Settling(BaseCallbackHandler):
         open_parts: Mapping[UUID, Part],
         chains: dict[UUID, asyncio.Task[Any] | None],
         subgraphs: Mapping[object, str],
+        end_part: Callable[[UUID, BaseException], None],
     ) -> None:
         self._execution, self._parts, self._open = execution, parts, open_parts
-        self._chains, self._subgraphs = chains, subgraphs
+        self._chains, self._subgraphs, self._end_part = chains, subgraphs, end_part
         self._part_has_ended = asyncio.Event()
+        self._errors: dict[Scope, ErrorOrder] = {}
+        self._failed: set[asyncio.Task[Any]] = set()
+        """The runners of the parts whose errors are being held back."""
 
     def note_end(self) -> None:
         """Record that a part has ended. Call it on the run's event loop."""
@@ -54,28 +58,45 @@ class Settling(BaseCallbackHandler):
 
     async def _settle(self, run_id: UUID, error: BaseException) -> None:
         """Let the work beside a failed task finish. LangGraph would cancel it or leave it running, and repeat it."""
-        if (part := self._open.get(run_id)) and part.runner and isinstance(error, Exception):
-            own, part.runner = part.runner, None
-            beside = [self._open.get(each) for each in part.inner]
-            if not isinstance(error, GraphBubbleUp):
-                beside += [each for each in [*self._open.values()] if each.outer is part.outer]
-            runners = {each.scope: each.runner for each in beside if each and each.runner and each.runner is not own}
-            waits, now_s = self._execution.suspension.waits, self._execution.run.loop.time
-            # A call that waits for a permit may get it from the work that finishes here, and would then be cut off.
-            earlier, until_s = {each for each in waits if not each.is_at_limit}, now_s() + SETTLE_S
-            while True:
-                is_patient = now_s() < until_s
-                lasting = [each for each in waits if each.question or each in earlier or not is_patient]
-                busy = {task for scope, task in runners.items() if not (task.done() or only_waits(scope, lasting))}
-                if busy and is_patient:
-                    await asyncio.wait(busy, timeout=LOOK_AGAIN_S)
-                elif isinstance(error, GraphInterrupt) and self._has_busy_tool(part, busy, lasting):
-                    with suppress(TimeoutError):
-                        await asyncio.wait_for(self._part_has_ended.wait(), LOOK_AGAIN_S)
-                else:
-                    break
-            if not isinstance(error, GraphBubbleUp):
-                self._warn_of_slow_work([scope for scope, task in runners.items() if task in busy])
+        if not ((part := self._open.get(run_id)) and (own := part.runner) and isinstance(error, Exception)):
+            return
+        part.runner, inner = None, [each for each in map(self._open.get, part.inner) if each]
+        if isinstance(error, GraphBubbleUp):
+            await self._wait_for(inner, part, own, is_interrupt=isinstance(error, GraphInterrupt))
+            return
+        beside = inner + [each for each in [*self._open.values()] if each.outer is part.outer]
+        order = self._errors.setdefault(part.outer, ErrorOrder(self._execution, part.outer))
+        try:
+            async with order.holding(error, own) as first:
+                if first is not None:  # That error will end the graph before the other callbacks can report this one.
+                    await self._wait_for(inner, part, own)
+                    self._end_part(run_id, error)
+                self._failed.add(own)
+                self._warn_of_slow_work(await self._wait_for(beside, part, own))
+        finally:
+            self._failed.discard(own)
+
+    async def _wait_for(
+        self, beside: list[Part], part: Part, own: asyncio.Task[Any], *, is_interrupt: bool = False
+    ) -> list[Scope]:
+        """Wait until these parts have ended, have failed or only wait. Return the scopes of those that are too slow."""
+        runners = {each.scope: each.runner for each in beside if each.runner and each.runner is not own}
+        waits, now_s = self._execution.suspension.waits, self._execution.run.loop.time
+        # A call that waits for a permit may get it from the work that finishes here, and would then be cut off.
+        earlier, until_s = {each for each in waits if not each.is_at_limit}, now_s() + SETTLE_S
+        while True:
+            is_patient = now_s() < until_s
+            lasting = [each for each in waits if each.question or each in earlier or not is_patient]
+            busy = {task for scope, task in runners.items() if not (task.done() or only_waits(scope, lasting))}
+            if own in self._failed:  # Their errors wait for this one.
+                busy -= self._failed
+            if busy and is_patient:
+                await asyncio.wait(busy, timeout=LOOK_AGAIN_S)
+            elif is_interrupt and self._has_busy_tool(part, busy, lasting):
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._part_has_ended.wait(), LOOK_AGAIN_S)
+            else:
+                return [scope for scope, task in runners.items() if task in busy]
 
     def _warn_of_slow_work(self, scopes: list[Scope]) -> None:
         for scope in scopes:

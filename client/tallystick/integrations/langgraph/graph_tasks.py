@@ -243,7 +243,9 @@ class GraphTasks(BaseCallbackHandler):
         self._parts: dict[object, Part] = {}
         """The part that each of LangChain's runs belongs to, and the part of each task by its `ns`."""
         self._open: dict[UUID, Part] = {}
-        self.settling: Final = Settling(self._execution, self._parts, self._open, self._chains, self._subgraphs)
+        self.settling: Final = Settling(
+            self._execution, self._parts, self._open, self._chains, self._subgraphs, self._end
+        )
         self._failed_names: dict[tuple[Scope, str], list[str]] = {}
         self._callers: dict[str, Scope] = {}
         self._lock = threading.Lock()

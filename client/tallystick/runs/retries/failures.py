@@ -140,6 +140,11 @@ class Failures:
         self._raised.append(failure := Failure(error, notes, is_waiting, self._calls, self._work, len(self._raised)))
         self._by_error.setdefault(id(error), []).append(failure)
 
+    def retry_together(self, unseen: BaseException, raised: BaseException) -> None:
+        """Forget a failure that the code never gets whenever the one that it gets instead is forgotten."""
+        for failure in self._matching(raised):
+            failure.notes += [note for each in self._matching(unseen) for note in each.notes]
+
     def returned_together(self, outcomes: Iterable[object]) -> None:
         """Record that the code gets these outcomes only now, so no call so far can depend on the errors among them."""
         for each in outcomes:
