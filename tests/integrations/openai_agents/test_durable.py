@@ -820,6 +820,23 @@ def test_a_tool_that_outlasts_that_wait_leaves_a_warning():
     check_slow_tool_beside_error(ordering)
 
 
+def test_a_replay_does_not_wait_for_a_tool_that_has_raised_a_cancel_by_itself():
+    durations_s = []
+
+    async def look() -> None:
+        await asyncio.sleep(1)
+        raise asyncio.CancelledError
+
+    async def body(_agent):
+        began_s = asyncio.get_running_loop().time()
+        await answer(Agent(name="bot", model=calling("look"), tools=[function_tool(look)]))
+        durations_s.append(asyncio.get_running_loop().time() - began_s)
+
+    execute(body)
+    assert len(durations_s) == 2
+    assert durations_s[1] < 1  # The clock is simulated.
+
+
 def test_the_first_of_two_errors_ends_the_turn():
     check_first_error_wins(ordering)
 

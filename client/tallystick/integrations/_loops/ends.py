@@ -17,6 +17,7 @@ from tallystick._util.context_variables import setting
 from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN, WINNER, Note
 from tallystick.runs.races.contestants import contestants_in
+from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.workflows.execution import Execution, execution_of
@@ -142,7 +143,7 @@ class LoopEnd:
                 break
             scope.counts.next(digest)
             scope.record_call(name)
-        self._unfinished[name] = label
+        self._unfinished[name], cancels_before = label, cancels_of_task()
         try:
             if note := self._note("cancelled", name):
                 scope.record_call(name)
@@ -150,8 +151,10 @@ class LoopEnd:
                     await asyncio.sleep(note.value["after_s"] + _LATE_CANCEL_S)
                 self._notes.withdraw([note])
             yield name
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancel:
             scope.cancelled = ""  # `close` decides whether this needs a warning.
+            if is_own_cancel(cancel, cancels_before) and not is_cut_for_good(scope):  # No replay may wait for that.
+                self._unfinished.pop(name, None)
             raise
         except Exception:
             self._unfinished.pop(name, None)
