@@ -76,8 +76,6 @@ UNRELEASED: Final = "This call has finished, but the turn ended before its resul
 
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
 
-_SECOND_CALL: Final = 2
-
 SCOPES_WITH_LOOPS: Final[WeakSet[Scope]] = WeakSet()
 _open_loops: Final[set[tuple[Scope, str]]] = set()
 _series: Final[WeakKeyDictionary[Scope, dict[str, Series]]] = WeakKeyDictionary()
@@ -192,11 +190,11 @@ class Loop:
         if is_tool:  # Without a limit, the begin of a call may be missing after a crash.
             self._note_start(label, place, may_have_run=not retry.limit)
 
-        first = self._first_name(label, place) if is_approved else ""
+        first = self._first_name(label, place)
 
         async def attempt() -> Any:
-            if first and call_parts(name)[2] == _SECOND_CALL and not end.is_made_again(first):
-                _scope().identity = first
+            if name != first and (is_approved or (is_tool and end.is_made_again(first))):
+                _scope().identity = first  # The tool keeps its steps and its key.
             forget_ends_before_retry(outer)
             self._tools.attempt_begins(_scope())
             if is_tool and retry.limit:

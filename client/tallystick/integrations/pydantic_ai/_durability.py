@@ -93,6 +93,8 @@ from tallystick.workflows.values import Suspended
 
 _KEY: Final = "tallystick_key"
 _SPENT: Final = "tallystick_usage"
+_FAILED_KINDS: Final = ("model_retry", "validation_error")
+"""The outcomes of a tool that count toward its `retries`. If they end the turn, the run's retry calls it again."""
 _USAGE: Final = TypeAdapter(RunUsage)
 _REORDERED: Final[WeakSet[object]] = WeakSet()
 _adapter: Final[Any] = cache(TypeAdapter)
@@ -292,8 +294,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             except Exception as error:
                 if isinstance(error, UnexpectedModelBehavior) and not loop.has_outage:
                     await loop.withdraw_text(only_last=True)
-                    kinds = "model_retry", "validation_error"
-                    await loop.reject(error, lambda stored: stored and stored["kind"] in kinds)
+                    await loop.reject(error, lambda stored: stored and stored["kind"] in _FAILED_KINDS)
                     raise
                 if running.text and not isinstance(error, TallystickError):
                     await running.text.revise("")
@@ -495,6 +496,8 @@ class _Step:
             dumped: Any = codec.dump(result)
             if is_tool:
                 dumped |= found
+                if dumped["kind"] in _FAILED_KINDS:
+                    _forget_failed_steps()
             if is_tool and "result" in dumped:  # The model sees aliases, which the codec drops.
                 dumped["result"] = _adapter(type(result)).dump_python(result, mode="json", by_alias=True)["result"]
                 if has_tool_hooks(ctx) and repr(codec.load(dumped).result) != repr(result.result):
@@ -535,6 +538,13 @@ class _Step:
                     running.text.add(reply.text or "")
         tally(ctx.usage, added)
         return result
+
+
+def _forget_failed_steps() -> None:
+    """Treat a tool's outcome as an error of its code, so that another call of the tool tries its failed steps again."""
+    scope = cast("Scope", CURRENT.get())
+    failures = scope.failures.forgotten_by(ModelRetry(""))
+    scope.run.replay.notes.withdraw([note for failure in failures for note in failure.notes])
 
 
 def _first_metadata(loop: Loop, ctx: RunContext[Any], call: ToolCallPart, given: object) -> Any:

@@ -1,0 +1,50 @@
+"""A run is retried after a tool has used up Pydantic AI's own retries."""
+
+import asyncio
+
+import pytest
+from pydantic_ai import Agent, ModelResponse, ModelRetry, TextPart, Tool, ToolCallPart
+from pydantic_ai.models.function import FunctionModel
+
+import tallystick
+from tallystick.integrations.pydantic_ai import TallystickDurability
+from tests.integrations.loop_checks import execute
+
+
+def respond(messages, _info):
+    results = [each.content for each in messages[-1].parts if each.part_kind == "tool-return"]
+    return ModelResponse([TextPart(results[0]) if results else ToolCallPart("order")])
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("failure", ["error", "timeout"])
+def test_the_tool_keeps_its_finished_steps_and_its_key(failure):
+    calls, keys = [], set()
+
+    @tallystick.step
+    async def charge(effect_key):
+        calls.append("charge")
+
+    @tallystick.step(attempts=1)
+    async def ship():
+        calls.append("ship")
+        if calls.count("ship") <= 2:
+            await asyncio.sleep(10 * (failure == "timeout"))
+            raise ConnectionError
+
+    async def order() -> str:
+        keys.add(tallystick.current_run().effect_key)
+        await charge()
+        try:
+            await ship()
+        except ConnectionError as error:
+            raise ModelRetry("The warehouse is down.") from error
+        return "ordered"
+
+    async def body(_agent):
+        tools, capabilities = [Tool(order, timeout=5)], [TallystickDurability(stream=False)]
+        bot = Agent(FunctionModel(respond), name="bot", retries=0, tools=tools, capabilities=capabilities)
+        return (await bot.run("Go.")).output
+
+    assert execute(body, retries=2) == "ordered"
+    assert (calls, len(keys)) == (["charge", "ship", "ship", "ship"], 1)
