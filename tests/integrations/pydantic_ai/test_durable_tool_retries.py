@@ -9,6 +9,7 @@ from pydantic_ai.models.function import FunctionModel
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickDurability
 from tests.integrations.loop_checks import execute
+from tests.integrations.pydantic_ai.test_durable_cancels import ordering
 
 
 def respond(messages, _info):
@@ -48,3 +49,24 @@ def test_the_tool_keeps_its_finished_steps_and_its_key(failure):
 
     assert execute(body, retries=2) == "ordered"
     assert (calls, len(keys)) == (["charge", "ship", "ship", "ship"], 1)
+
+
+@pytest.mark.long
+def test_the_tool_beside_it_finishes_first():
+    calls = []
+
+    async def ship() -> str:
+        await asyncio.sleep(1)
+        calls.append("ship")
+        if calls.count("ship") == 1:
+            raise ModelRetry("The warehouse is down.")
+        return "shipped"
+
+    async def book() -> str:
+        calls.append("book")
+        await asyncio.sleep(10)
+        calls.append("booked")
+        return "booked"
+
+    assert execute(lambda agent: ordering(agent, Tool(ship, max_retries=0), book), retries=1) == "booked shipped"
+    assert calls == ["book", "ship", "booked", "ship"]

@@ -98,6 +98,7 @@ class Loop:
     """It runs within another loop of the same run."""
     port_check: PortCheck | None = None
     given: LoopInput | None = None
+    tools: ParallelTools = field(default_factory=ParallelTools)
     _replies: list[str] = field(default_factory=list)
     _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
     """By their names, the label and the result of the last model call and of each call since."""
@@ -111,7 +112,6 @@ class Loop:
     _repeats: set[str] = field(default_factory=set)
     """The places of the approvals whose calls replace stored ones."""
     _open_calls: dict[str, OpenCall] = field(default_factory=dict)
-    _tools: ParallelTools = field(default_factory=ParallelTools)
 
     @cached_property
     def tool_calls(self) -> ToolCalls:
@@ -196,7 +196,7 @@ class Loop:
             if name != first and (is_approved or (is_tool and end.is_made_again(first))):
                 _scope().identity = first  # The tool keeps its steps and its key.
             forget_ends_before_retry(outer)
-            self._tools.attempt_begins(_scope())
+            self.tools.attempt_begins(_scope())
             if is_tool and retry.limit:
                 self._may_have_run[str(place)] = True
                 await outer.run.replay.log.store_begin(_scope().inside)
@@ -243,7 +243,7 @@ class Loop:
             if on_outcome:
                 self._open_calls[name] = OpenCall(on_outcome, only_asks)
             try:
-                async with self._tools.calling(outer, name) if is_tool else nullcontext():
+                async with self.tools.calling(outer, name) if is_tool else nullcontext():
                     result = await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
             except asyncio.CancelledError:
                 cut.set()

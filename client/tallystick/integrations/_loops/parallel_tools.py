@@ -71,13 +71,19 @@ class ParallelTools:
                 self._has_ended.set()
                 self._has_ended.clear()
         except Exception as error:
-            if (execution := execution_of(outer)) and not (isinstance(error, TallystickError) or is_dry_run()):
-                self._errors = self._errors or ErrorOrder(execution, outer)
-                async with self._errors.holding(error, cast("asyncio.Task[Any]", asyncio.current_task())) as first:
-                    if first is not None:
-                        outer.failures.retry_together(error, first)
-                    await self._settle(execution, outer)
+            if not isinstance(error, TallystickError):
+                await self.hold_back(outer, error)
             raise
+
+    async def hold_back(self, outer: Scope, error: Exception) -> None:
+        """Wait until the open calls have ended or only wait, since this error of a tool is about to end their turn."""
+        if (execution := execution_of(outer)) is None or is_dry_run():
+            return
+        self._errors = self._errors or ErrorOrder(execution, outer)
+        async with self._errors.holding(error, cast("asyncio.Task[Any]", asyncio.current_task())) as first:
+            if first is not None:
+                outer.failures.retry_together(error, first)
+            await self._settle(execution, outer)
 
     async def _settle(self, execution: Execution, outer: Scope) -> None:
         now_s = outer.run.loop.time

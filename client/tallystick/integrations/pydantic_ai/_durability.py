@@ -537,6 +537,8 @@ class _Step:
                 if running.text and running.loop is loop and isinstance(kind, durable.ModelRequestId):
                     running.text.add(reply.text or "")
         tally(ctx.usage, added)
+        if is_tool and stored["kind"] in _FAILED_KINDS and ctx.last_attempt:
+            await loop.tools.hold_back(cast("Scope", CURRENT.get()), ModelRetry(""))
         return result
 
 
