@@ -1,6 +1,9 @@
 """One of the tools that a model has called at once fails."""
 
 import pytest
+
+pytest.importorskip("langchain")
+
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
