@@ -48,8 +48,9 @@ class OutdatedDecisions:
         """The stored effects that the code has asked for since a step may have been replaced."""
         self._seqs_after_output: list[int] = []
         """Where calls began that have followed output since then. Their executions have emitted at that place too."""
-        self._has_output = self._has_suspect_output = False
-        """Whether the workflow's own code has emitted anything, and whether it has since a step may have changed."""
+        self._has_output = False
+        self._has_suspect_output = False
+        """The workflow's own code has emitted a value after a step that may have been replaced."""
         self._effects_at_cleanup = 0
         self._has_message = self._has_awaited_others = False
         self._asked_seqs: set[int] = set()
