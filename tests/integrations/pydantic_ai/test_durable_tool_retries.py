@@ -8,13 +8,19 @@ from pydantic_ai.models.function import FunctionModel
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickDurability
-from tests.integrations.loop_checks import execute
+from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.pydantic_ai.test_durable_cancels import ordering
 
 
 def respond(messages, _info):
     results = [each.content for each in messages[-1].parts if each.part_kind == "tool-return"]
     return ModelResponse([TextPart(results[0]) if results else ToolCallPart("order")])
+
+
+async def answer(order):
+    tools, capabilities = [Tool(order, timeout=5)], [TallystickDurability(stream=False)]
+    bot = Agent(FunctionModel(respond), name="bot", retries=0, tools=tools, capabilities=capabilities)
+    return (await bot.run("Go.")).output
 
 
 @pytest.mark.long(keep=1)
@@ -42,13 +48,32 @@ def test_the_tool_keeps_its_finished_steps_and_its_key(failure):
             raise ModelRetry("The warehouse is down.") from error
         return "ordered"
 
-    async def body(_agent):
-        tools, capabilities = [Tool(order, timeout=5)], [TallystickDurability(stream=False)]
-        bot = Agent(FunctionModel(respond), name="bot", retries=0, tools=tools, capabilities=capabilities)
-        return (await bot.run("Go.")).output
-
-    assert execute(body, retries=2) == "ordered"
+    assert execute(lambda _agent: answer(order), retries=2) == "ordered"
     assert (calls, len(keys)) == (["charge", "ship", "ship", "ship"], 1)
+    assert not any("fallback" in each for each in PROGRAM["warnings"])
+
+
+@pytest.mark.long
+def test_a_retry_warns_if_it_repeats_a_call_that_a_fallback_has_replaced():
+    calls = []
+
+    @tallystick.step(attempts=1)
+    async def send(way):
+        calls.append(way)
+        if calls == ["by air"]:
+            raise ConnectionError
+
+    async def order() -> str:
+        try:
+            await send("by air")
+        except ConnectionError:
+            await send("by sea")
+            raise ModelRetry("It will be late.") from None
+        return "ordered"
+
+    assert execute(lambda _agent: answer(order), retries=1) == "ordered"
+    assert calls == ["by air", "by sea", "by air"]
+    assert sum("a fallback for it" in each for each in PROGRAM["warnings"]) == 1
 
 
 @pytest.mark.long

@@ -58,6 +58,7 @@ from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Notes
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
 from tallystick.runs.races.contestants import contestants_in, contestants_of
+from tallystick.runs.retries.failed_calls import warn_before_repeat
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import step_function
@@ -98,7 +99,7 @@ class Loop:
     """It runs within another loop of the same run."""
     port_check: PortCheck | None = None
     given: LoopInput | None = None
-    tools: ParallelTools = field(default_factory=ParallelTools)
+    parallel_tools: ParallelTools = field(default_factory=ParallelTools)
     _replies: list[str] = field(default_factory=list)
     _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
     """By their names, the label and the result of the last model call and of each call since."""
@@ -179,24 +180,23 @@ class Loop:
         self._labels.add(label)
         if self.options and self.options.price is None and (paying := execution_of(outer)):
             paying.unpriced_calls.add(label)
-        self._names.add(self._first_name(label, place))
+        self._names.add(first := self._first_name(label, place))
         if is_tool or label.startswith(APPROVAL):
             self.tool_calls.reach(place)
         elif label == f"model/{self.name}":
             self.tool_calls.check_reached()
         note_unsaved = None
         if is_tool and self.scope and not self.has_begun(label, place):
-            note_unsaved = partial(self.unsaved.add, self.description, label, self._first_name(label, place))
+            note_unsaved = partial(self.unsaved.add, self.description, label, first)
         if is_tool:  # Without a limit, the begin of a call may be missing after a crash.
             self._note_start(label, place, may_have_run=not retry.limit)
-
-        first = self._first_name(label, place)
 
         async def attempt() -> Any:
             if name != first and (is_approved or (is_tool and end.is_made_again(first))):
                 _scope().identity = first  # The tool keeps its steps and its key.
+                warn_before_repeat(_scope())
             forget_ends_before_retry(outer)
-            self.tools.attempt_begins(_scope())
+            self.parallel_tools.attempt_begins(_scope())
             if is_tool and retry.limit:
                 self._may_have_run[str(place)] = True
                 await outer.run.replay.log.store_begin(_scope().inside)
@@ -239,11 +239,12 @@ class Loop:
             if label == f"model/{self.name}":
                 self._replies.append(name)
                 self._last_calls.clear()
+                self.parallel_tools.reply_begins()
             self._last_calls[name] = label, None
             if on_outcome:
                 self._open_calls[name] = OpenCall(on_outcome, only_asks)
             try:
-                async with self.tools.calling(outer, name) if is_tool else nullcontext():
+                async with self.parallel_tools.calling(outer, name) if is_tool else nullcontext():
                     result = await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
             except asyncio.CancelledError:
                 cut.set()
@@ -290,6 +291,7 @@ class Loop:
             scope.run.replay.outdated.add_shortened_turn(later)
         else:
             ending.note(error)
+        self.parallel_tools.warn_of_cut_calls(scope, error)
 
     async def find_turn(self, label: str, place: JSON) -> None:
         """Before the loop's first call, choose its stored turn. Refuse one that may belong to a lost task."""

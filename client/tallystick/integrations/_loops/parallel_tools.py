@@ -51,13 +51,19 @@ class ParallelTools:
     def __init__(self) -> None:
         self._open: dict[str, Scope | None] = {}
         """By the name of each call, the scope of its attempt once that has begun."""
+        self._unfinished: dict[str, None] = {}
+        """The names of the last reply's calls that have begun and have no outcome, unless an error waited for them."""
         self._has_ended = asyncio.Event()
         self._errors: ErrorOrder | None = None
+
+    def reply_begins(self) -> None:
+        """Record that the model is asked again. The turn has then gone on without the calls that were cut off."""
+        self._unfinished.clear()
 
     def attempt_begins(self, scope: Scope) -> None:
         """Record that the code of a tool starts."""
         if scope.inside in self._open:
-            self._open[scope.inside] = scope
+            self._open[scope.inside], self._unfinished[scope.inside] = scope, None
 
     @asynccontextmanager
     async def calling(self, outer: Scope, name: str) -> AsyncIterator[None]:
@@ -71,9 +77,21 @@ class ParallelTools:
                 self._has_ended.set()
                 self._has_ended.clear()
         except Exception as error:
+            self._unfinished.pop(name, None)
             if not isinstance(error, TallystickError):
                 await self.hold_back(outer, error)
             raise
+        self._unfinished.pop(name, None)
+
+    def warn_of_cut_calls(self, outer: Scope, error: Exception) -> None:
+        """Take the error that has ended the turn. One that couldn't be held back may have cut off tools at work."""
+        if (execution := execution_of(outer)) is None or execution.suspension.over.done() or is_dry_run():
+            return
+        for name in self._unfinished:
+            execution.run.replay.notes.warn(
+                f"{function_in(name)} was still at work when {type(error).__name__} ended its turn. Check its effect, "
+                "since it may be half done, and a retry may repeat it"
+            )
 
     async def hold_back(self, outer: Scope, error: Exception) -> None:
         """Wait until the open calls have ended or only wait, since this error of a tool is about to end their turn."""
@@ -84,6 +102,7 @@ class ParallelTools:
             if first is not None:
                 outer.failures.retry_together(error, first)
             await self._settle(execution, outer)
+            self._unfinished.clear()
 
     async def _settle(self, execution: Execution, outer: Scope) -> None:
         now_s = outer.run.loop.time

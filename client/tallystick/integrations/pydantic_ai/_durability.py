@@ -84,6 +84,7 @@ from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_in
+from tallystick.runs.retries.failed_calls import forget_behind_result
 from tallystick.runs.retry import mark_futile
 from tallystick.runs.scope import Scope
 from tallystick.workflows.code import EXECUTING
@@ -497,7 +498,7 @@ class _Step:
             if is_tool:
                 dumped |= found
                 if dumped["kind"] in _FAILED_KINDS:
-                    _forget_failed_steps()
+                    forget_behind_result(cast("Scope", CURRENT.get()))
             if is_tool and "result" in dumped:  # The model sees aliases, which the codec drops.
                 dumped["result"] = _adapter(type(result)).dump_python(result, mode="json", by_alias=True)["result"]
                 if has_tool_hooks(ctx) and repr(codec.load(dumped).result) != repr(result.result):
@@ -538,15 +539,8 @@ class _Step:
                     running.text.add(reply.text or "")
         tally(ctx.usage, added)
         if is_tool and stored["kind"] in _FAILED_KINDS and ctx.last_attempt:
-            await loop.tools.hold_back(cast("Scope", CURRENT.get()), ModelRetry(""))
+            await loop.parallel_tools.hold_back(cast("Scope", CURRENT.get()), ModelRetry(""))
         return result
-
-
-def _forget_failed_steps() -> None:
-    """Treat a tool's outcome as an error of its code, so that another call of the tool tries its failed steps again."""
-    scope = cast("Scope", CURRENT.get())
-    failures = scope.failures.forgotten_by(ModelRetry(""))
-    scope.run.replay.notes.withdraw([note for failure in failures for note in failure.notes])
 
 
 def _first_metadata(loop: Loop, ctx: RunContext[Any], call: ToolCallPart, given: object) -> Any:

@@ -8,12 +8,13 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import TallystickError
 from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
 from tallystick.runs.identity import CHILD, function_in
-from tallystick.runs.notes import FAILURE, WAIT, Note
+from tallystick.runs.notes import BEGUN, FAILURE, WAIT, Note
 from tallystick.runs.retries.failures import EFFECT_AFTER, FALLBACK_IN, Failure
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
@@ -93,6 +94,27 @@ def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
         if not scope.inside:
             pitfalls.warn_once(FALLBACK_WARNING.format(step))
     return notes
+
+
+def forget_behind_result(scope: Scope) -> None:
+    """Let a retry repeat the failed calls of a tool whose error a framework has turned into a result."""
+    notes, failures = scope.run.replay.notes, scope.failures
+    forgotten = failures.forgotten_by(Exception())  # Any error of the tool's own code has this effect.
+    failed = [note for failure in forgotten for note in failure.notes]
+    has_fallback = fallback_among(failed) or any(map(failures.has_work_after, forgotten))
+    if has_fallback and not notes.get(BEGUN, key := _fallback_key(scope)):
+        notes.add(BEGUN, key, {})
+    notes.withdraw(failed)
+
+
+def warn_before_repeat(scope: Scope) -> None:
+    """Check a tool that a retry calls again after `forget_behind_result`."""
+    if (notes := scope.run.replay.notes).get(BEGUN, _fallback_key(scope)):
+        notes.warn(FALLBACK_WARNING.format(function_in(scope.inside)))
+
+
+def _fallback_key(scope: Scope) -> str:
+    return digest_of([FALLBACK_IN, scope.identity])
 
 
 def fallback_among(forgotten: Iterable[Note]) -> str:

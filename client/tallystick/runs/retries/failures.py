@@ -107,6 +107,10 @@ class Failures:
         """Return whether an effect outside handlers has finished since a failure."""
         return failure.number < self._passed
 
+    def has_work_after(self, failure: Failure) -> bool:
+        """Return whether a step, a child or a write has followed a failure, with or without a key."""
+        return failure.work_before < self._work
+
     def step_runs(self, label: str, handling: BaseException | None) -> None:
         """Record that a step of the program, a child or a write begins, or gets its stored outcome."""
         self._last_steps[id(handling)] = (handling, self._calls, label)
