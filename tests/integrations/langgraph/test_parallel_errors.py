@@ -11,12 +11,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.langgraph.test_run_graph_mishaps import Script, calling
-from tests.integrations.late_results import (
-    check_cancel_beside_error,
-    check_cleanup_beside_error,
-    check_first_error_wins,
-    check_slow_tool_beside_error,
-)
+from tests.integrations.parallel_errors import ParallelErrors
 
 
 class Ordering(Script):
@@ -43,24 +38,13 @@ async def in_nodes(agent, ship, book):
     return " ".join(sorted(each.content for each in state["messages"]))
 
 
-@pytest.mark.long(keep=1)
-@pytest.mark.parametrize("turn", [ordering, in_nodes])
-def test_the_first_of_two_errors_ends_the_turn(turn):
-    check_first_error_wins(turn)
+class TestParallelErrors(ParallelErrors):
+    turn = staticmethod(ordering)
 
+    def check_cleanup(self, has_cleaned_up, warning):
+        assert has_cleaned_up != ("another cancel has stopped" in warning)
 
-@pytest.mark.long
-@pytest.mark.parametrize("is_killed_first", [True, False])
-def test_a_cancel_reaches_a_turn_whose_error_waits_for_another_tool(is_killed_first):
-    check_cancel_beside_error(ordering, is_killed_first=is_killed_first)
-
-
-@pytest.mark.long
-def test_a_tool_that_outlasts_that_wait_leaves_a_warning():
-    check_slow_tool_beside_error(ordering)
-
-
-@pytest.mark.long
-def test_a_cleanup_that_langgraph_cancels_again_leaves_a_warning():
-    has_cleaned_up, warning = check_cleanup_beside_error(ordering)
-    assert has_cleaned_up != ("another cancel has stopped" in warning)
+    @pytest.mark.long
+    def test_the_first_error_of_two_nodes_ends_the_turn(self):
+        self.turn = in_nodes
+        self.test_the_first_of_two_errors_ends_the_turn()

@@ -23,16 +23,9 @@ from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import (
-    check_answer_during_withdrawal,
-    check_cancel_beside_error,
-    check_cleanup_beside_error,
-    check_deadline_beside_error,
-    check_first_error_wins,
     check_late_result,
     check_result_after_deadline,
     check_result_beside_error,
-    check_slow_tool_beside_error,
-    check_tool_finishes_beside_error,
 )
 from tests.integrations.loop_checks import (
     ENDINGS,
@@ -43,6 +36,7 @@ from tests.integrations.loop_checks import (
     pay_in_step,
     replayed,
 )
+from tests.integrations.parallel_errors import ParallelToolSteps
 from tests.integrations.parallel_turns import ParallelTurns
 from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
 from tests.simulated.workflows.harness import happened, has_status, simulated
@@ -799,27 +793,6 @@ async def ordering(_agent, ship, book):
     return await answer(Agent(name="bot", model=Ordering(), tools=tools))
 
 
-@pytest.mark.parametrize("is_caught", [False, True])
-def test_a_tool_finishes_if_the_tool_beside_it_fails(is_caught):
-    check_tool_finishes_beside_error(ordering, is_caught=is_caught)
-
-
-@pytest.mark.long(keep=1)
-@pytest.mark.parametrize("is_killed_first", [True, False])
-def test_a_cancel_reaches_a_turn_whose_error_waits_for_another_tool(is_killed_first):
-    check_cancel_beside_error(ordering, is_killed_first=is_killed_first)
-
-
-@pytest.mark.long
-def test_a_deadline_ends_a_turn_whose_error_waits_for_another_tool():
-    check_deadline_beside_error(ordering)
-
-
-@pytest.mark.long
-def test_a_tool_that_outlasts_that_wait_leaves_a_warning():
-    check_slow_tool_beside_error(ordering)
-
-
 def test_a_replay_does_not_wait_for_a_tool_that_has_raised_a_cancel_by_itself():
     durations_s = []
 
@@ -837,20 +810,8 @@ def test_a_replay_does_not_wait_for_a_tool_that_has_raised_a_cancel_by_itself():
     assert durations_s[1] < 1  # The clock is simulated.
 
 
-def test_the_first_of_two_errors_ends_the_turn():
-    check_first_error_wins(ordering)
-
-
-@pytest.mark.long
-def test_a_cleanup_in_a_tool_that_an_error_cuts_off_leaves_a_warning():
-    has_cleaned_up, warning = check_cleanup_beside_error(ordering)
-    assert has_cleaned_up
-    assert "a retry still counts them as done" in warning
-
-
-@pytest.mark.long
-def test_an_answer_is_kept_if_it_comes_while_its_question_is_withdrawn(monkeypatch):
-    check_answer_during_withdrawal(ordering, monkeypatch)
+class TestParallelErrors(ParallelToolSteps):
+    turn = staticmethod(ordering)
 
 
 @pytest.mark.parametrize("is_caught", [False, True])

@@ -12,17 +12,11 @@ import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.late_results import (
-    check_answer_during_withdrawal,
-    check_cancel_beside_error,
-    check_cleanup_beside_error,
-    check_deadline_beside_error,
-    check_first_error_wins,
     check_late_result,
     check_result_beside_error,
-    check_slow_tool_beside_error,
-    check_tool_finishes_beside_error,
 )
 from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed
+from tests.integrations.parallel_errors import ParallelToolSteps
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status
@@ -46,41 +40,8 @@ async def ordering(_agent, ship, book):
     return (await bot.run("Go.")).output
 
 
-@pytest.mark.parametrize("is_caught", [False, True])
-def test_a_tool_finishes_if_the_tool_beside_it_fails(is_caught):
-    check_tool_finishes_beside_error(ordering, is_caught=is_caught)
-
-
-@pytest.mark.long(keep=1)
-@pytest.mark.parametrize("is_killed_first", [True, False])
-def test_a_cancel_reaches_a_turn_whose_error_waits_for_another_tool(is_killed_first):
-    check_cancel_beside_error(ordering, is_killed_first=is_killed_first)
-
-
-@pytest.mark.long
-def test_a_deadline_ends_a_turn_whose_error_waits_for_another_tool():
-    check_deadline_beside_error(ordering)
-
-
-@pytest.mark.long
-def test_a_tool_that_outlasts_that_wait_leaves_a_warning():
-    check_slow_tool_beside_error(ordering)
-
-
-def test_the_first_of_two_errors_ends_the_turn():
-    check_first_error_wins(ordering)
-
-
-@pytest.mark.long
-def test_a_cleanup_in_a_tool_that_an_error_cuts_off_leaves_a_warning():
-    has_cleaned_up, warning = check_cleanup_beside_error(ordering)
-    assert has_cleaned_up
-    assert "a retry still counts them as done" in warning
-
-
-@pytest.mark.long
-def test_an_answer_is_kept_if_it_comes_while_its_question_is_withdrawn(monkeypatch):
-    check_answer_during_withdrawal(ordering, monkeypatch)
+class TestParallelErrors(ParallelToolSteps):
+    turn = staticmethod(ordering)
 
 
 @pytest.mark.parametrize("is_caught", [False, True])
