@@ -246,6 +246,8 @@ class _DryExecution(Execution):
             problem = "a changed step comes before its question, whose answer may be about the earlier result"
         if not (problem or repeated) and await self._skips_declined_question():
             problem = f"it continues {SKIPS_ANSWER}"
+        if not problem and self._replay.outdated.has_changed_turn:
+            problem = "a limit, a guardrail or a validator no longer ends one of its turns as it did before"
         return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)
 
     async def _note_hold(self, call: Call, _passed: Sequence[StoredCall], problem: str) -> None:

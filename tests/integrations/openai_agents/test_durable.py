@@ -262,9 +262,9 @@ def test_a_lower_limit_holds_the_run_before_a_fallback_repeats_a_finished_turn()
     async def deploy_and_roll_back(_cluster, client):
         async with client.worker(replayed):
             run = await client.agent("ann").start(replayed)
-            assert "had got further before" in (await is_held(run)).detail
+            assert "no longer ends as it did" in (await is_held(run)).detail
             assert await run.result() == "done: twice"
-        assert ["had got further before" in each for each in (await run.info()).warnings] == [True]
+        assert ["no longer ends as it did" in each for each in (await run.info()).warnings] == [True]
 
     PROGRAM["body"] = body
     with patch("tallystick.workflows.hold.HOLD_S", 100):

@@ -10,7 +10,6 @@ from itertools import chain, islice
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from tallystick._frameworks import ends_loop
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util.context_variables import setting
@@ -19,7 +18,6 @@ from tallystick.runs.notes import BEGUN, WINNER, Note
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.workflows.execution import Execution, execution_of
 
 _LATE_CANCEL_S: Final = 60.0
@@ -95,32 +93,6 @@ def _note_overtaken(scope: Scope, execution: Execution, loop_id: JSON) -> None:
         replay.notes.add(BEGUN, key, {"calls": keys, "retries": execution.retries})
 
 
-class RememberedError:
-    """Lets a loop that its framework has ended fail in each replay, even if a deploy relaxes that limit or guardrail.
-
-    As with a step's error, this holds only while the code handles the error, so a retry uses the new code.
-    """
-
-    def __init__(self, scope: Scope, loop_id: JSON) -> None:
-        self._scope, self._notes, self._loop_id = scope, scope.run.replay.notes, loop_id
-
-    @property
-    def _key(self) -> str:
-        return digest_of(["framework error", self._scope.id, self._loop_id])
-
-    def note(self, error: Exception) -> None:
-        """Take the error that has ended the loop."""
-        if ends_loop(error):
-            notes, key = self._notes, self._key
-            note = notes.get(BEGUN, key) or notes.add(BEGUN, key, {"error": stored_error(error)})
-            self._scope.failures.add(error, [note], is_waiting=False)
-
-    def earlier(self) -> BaseException | None:
-        """Return the error that the loop must raise, instead of getting further than it has before."""
-        note = self._notes.get(BEGUN, self._key)
-        return rebuilt_error(note.value["error"]) if note else None
-
-
 class LoopEnd:
     """Follows the calls of the loops in a scope, from the start of the outermost one to its end."""
 
@@ -134,8 +106,12 @@ class LoopEnd:
                 self._notes.replace(BEGUN, note.key, {**note.value, "retries": None})
 
     @asynccontextmanager
-    async def calling(self, label: str, digest: str) -> AsyncIterator[str]:
-        """Give the block the name of its call. A call that was cancelled before only waits for that cancel."""
+    async def calling(self, label: str, digest: str, *, is_doomed: bool) -> AsyncIterator[str]:
+        """Give the block the name of its call. A call that was cancelled before only waits for that cancel.
+
+        Args:
+            is_doomed: the block ends the loop itself if that cancel doesn't come, so the wait can be short.
+        """
         scope = self._scope
         while True:
             name = call_name(scope.run.name, label, digest, scope.counts.lowest_free(digest))
@@ -148,7 +124,7 @@ class LoopEnd:
             if note := self._note("cancelled", name):
                 scope.record_call(name)
                 if note.value["retries"] in (None, self._execution and self._execution.retries):
-                    await asyncio.sleep(note.value["after_s"] + _LATE_CANCEL_S)
+                    await asyncio.sleep(note.value["after_s"] + (_CLOSING_S if is_doomed else _LATE_CANCEL_S))
                 self._notes.withdraw([note])
             yield name
         except asyncio.CancelledError as cancel:

@@ -30,7 +30,6 @@ from tallystick.integrations._loops.changes import (
 )
 from tallystick.integrations._loops.ends import (
     LoopEnd,
-    RememberedError,
     ending_in_order,
     forget_ends_before_retry,
     is_cut_for_good,
@@ -46,6 +45,7 @@ from tallystick.integrations._loops.options import (
 from tallystick.integrations._loops.parallel_tools import ParallelTools
 from tallystick.integrations._loops.ports import PortCheck
 from tallystick.integrations._loops.races import check_race, take_count
+from tallystick.integrations._loops.remembered_end import RememberedEnd
 from tallystick.integrations._loops.series import Series
 from tallystick.integrations._loops.uncounted_calls import note_durable_loop, watching_calls
 from tallystick.runs.call import Call
@@ -235,7 +235,11 @@ class Loop:
             turn_input=given.to_store if given else "",
             may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
         )
-        async with end.calling(label, self._digest(label, place)) as name:
+        earlier = RememberedEnd(outer, self.id)
+        is_doomed = earlier.had_own_error or earlier.framework_error() is not None
+        async with end.calling(label, self._digest(label, place), is_doomed=is_doomed) as name:
+            if self._outgrows_end(earlier, label, place):
+                step = replace(step, is_effect=True)  # A strict run is held before the call is paid for.
             if label == f"model/{self.name}":
                 self._replies.append(name)
                 self._last_calls.clear()
@@ -273,11 +277,35 @@ class Loop:
 
     def check_not_ended(self, label: str, place: JSON) -> None:
         """Raise the framework's error again if an earlier execution has ended the loop before this call."""
-        if (error := RememberedError(_scope(), self.id).earlier()) is None or self.has_begun(label, place):
+        if (error := RememberedEnd(_scope(), self.id).framework_error()) is None or self.has_begun(label, place):
             return
-        # A guardrail runs beside the first model call, so that call may be new although the code is unchanged.
-        if label.startswith(("tool/", APPROVAL)) or (label == f"model/{self.name}" and is_exceeded_limit(error)):
+        if self._goes_further(label, place) or (label == f"model/{self.name}" and is_exceeded_limit(error)):
             raise error
+
+    def check_may_finish(self) -> None:
+        """Raise that error again if the loop now has a result, before anything is saved or shown."""
+        if error := RememberedEnd(self.scope or _scope(), self.id).framework_error():
+            raise error
+
+    def _goes_further(self, label: str, place: JSON) -> bool:
+        # A guardrail runs beside the first model call, so that call may be new although the code is unchanged.
+        return label.startswith(("tool/", APPROVAL)) or (label == f"model/{self.name}" and place != 1)
+
+    def _outgrows_end(self, earlier: RememberedEnd, label: str, place: JSON) -> bool:
+        """Check a call against the loop's earlier end. Return whether it goes beyond that end and may still be made."""
+        if _scope().run.replay.notes.get(KEPT, digest_of(self._first_name(label, place))):
+            return False
+        if earlier.had_finished:
+            is_beyond = label.startswith(("model/", "withdraw/")) and not self.has_begun(label, place)
+        else:
+            error = earlier.framework_error()
+            has_failed = error is not None or earlier.had_own_error
+            is_beyond = has_failed and self._goes_further(label, place) and not self._replays_outcome(label, place)
+            if error and is_beyond:
+                raise error
+        if is_beyond:
+            earlier.note_change()
+        return is_beyond
 
     def unreached_reply(self) -> StoredCall | None:
         """Return the loop's next model call, if an earlier execution has got that far and this one hasn't."""
@@ -286,11 +314,11 @@ class Loop:
 
     def note_error(self, scope: Scope, error: Exception) -> None:
         """Take the error that has ended the loop. If it had got further before, a fallback may repeat its work."""
-        ending = RememberedError(scope, self.id)
-        if is_exceeded_limit(error) and not ending.earlier() and (later := self.unreached_reply()):
-            scope.run.replay.outdated.add_shortened_turn(later)
+        earlier = RememberedEnd(scope, self.id)
+        if is_exceeded_limit(error) and not earlier.framework_error() and (later := self.unreached_reply()):
+            scope.run.replay.outdated.add_changed_turn(later)
         else:
-            ending.note(error)
+            earlier.note_error(error, self._last_calls)
         self.parallel_tools.warn_of_cut_calls(scope, error)
 
     async def find_turn(self, label: str, place: JSON) -> None:
@@ -612,8 +640,8 @@ def open_loop(
             nullcontext() if is_in_hook or contestants else ending_in_order(scope, given.id),
         ):
             yield loop
-            if earlier := RememberedError(scope, given.id).earlier():
-                raise earlier  # noqa: TRY301
+            loop.check_may_finish()
+            RememberedEnd(scope, given.id).note_result()
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)
         if isinstance(error, Exception):

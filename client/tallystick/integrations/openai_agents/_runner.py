@@ -133,6 +133,7 @@ async def _run(
             session = options["session"] = TurnSession(session, copies.loop, options.get("context"))
         try:
             result = await run(copies.agent(agent), prompt, **options)
+            copies.loop.check_may_finish()
             await copies.release_text(result.final_output)
             if session is not None:
                 await session.store()

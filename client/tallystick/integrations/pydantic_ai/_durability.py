@@ -49,7 +49,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.tools import ToolApproved, ToolDenied
 from pydantic_ai.toolsets import AbstractToolset
 from pydantic_ai.usage import RunUsage
-from pydantic_core import to_jsonable_python
+from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -288,6 +288,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             try:
                 with tallying(ctx.usage, counted.incr):
                     result = await super().wrap_run(ctx, handler=handler)
+                loop.check_may_finish()
             except (asyncio.CancelledError, UsageLimitExceeded) as error:
                 running.withdraw_unchecked()
                 running.leave_to(turn, error)
@@ -494,7 +495,8 @@ class _Step:
                     _keep_if_final(reply)
                     if not kind.streaming:
                         loop.emit(reply.text or "")
-            dumped: Any = codec.dump(result)
+            with _naming_tool(params.name) if is_tool else nullcontext():
+                dumped: Any = codec.dump(result)
             if is_tool:
                 dumped |= found
                 if dumped["kind"] in _FAILED_KINDS:
@@ -541,6 +543,17 @@ class _Step:
         if is_tool and stored["kind"] in _FAILED_KINDS and ctx.last_attempt:
             await loop.parallel_tools.hold_back(cast("Scope", CURRENT.get()), ModelRetry(""))
         return result
+
+
+@contextmanager
+def _naming_tool(name: str) -> Iterator[None]:
+    try:
+        yield
+    except PydanticSerializationError as error:
+        raise PydanticSerializationError(
+            f"the tool {name!r} has finished, but its result can't be stored as JSON ({error}). Let it return JSON, a "
+            "dataclass or a Pydantic model. A retry calls it again, with the same effect key"
+        ) from error
 
 
 def _first_metadata(loop: Loop, ctx: RunContext[Any], call: ToolCallPart, given: object) -> Any:

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
 SKIPS_ANSWER: Final = "without having come to a question that a person has answered with something other than yes"
 
-_SHORTENED_TURN: Final = (
-    "after a framework's limit has ended a turn that had got further before, so a fallback may repeat that turn's "
-    "work. This happens if a deploy lowers the limit, or if parallel turns share their usage"
+_CHANGED_TURN: Final = (
+    "although an agent's turn no longer ends as it did before, so both that turn's work and a fallback for it may "
+    "happen. A deploy may have changed a limit, a guardrail or a validator, or parallel turns may share their usage"
 )
 _DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
 _AWAITS_OTHERS: Final = (WAIT_FOR, RESULT, RESULTS, "agent.run")
@@ -59,7 +59,7 @@ class OutdatedDecisions:
         """By the id of a scope, how many results its code had got before its last answered question."""
         self._unapproved = ""
         """The label of a step that a retry has made up for, if the last answer is older than its result."""
-        self._shortened_turns: list[StoredCall] = []
+        self._changed_turns: list[StoredCall] = []
         self._checked: dict[str, tuple[int, ...]] = {}
         self._skips_nothing: set[tuple[str, int]] = set()
         """Both say in which states a kind of effect has passed a check, so a long loop doesn't repeat the search."""
@@ -91,10 +91,15 @@ class OutdatedDecisions:
         """Record that a question has ended with a no, a stored text or a timeout. Even these can allow an effect."""
         self._asked_seqs.add(asked_seq)
 
-    def add_shortened_turn(self, unreached: StoredCall) -> None:
-        """Record that a framework's limit has ended a turn before one of its stored model calls."""
-        self._shortened_turns.append(unreached)
-        self._notes.warn(f"a replay has continued {_SHORTENED_TURN}")
+    def add_changed_turn(self, earlier: StoredCall) -> None:
+        """Record that a turn ends otherwise than it did. `earlier` is the stored call or note that shows it."""
+        self._changed_turns.append(earlier)
+        self._notes.warn(f"a replay has continued {_CHANGED_TURN}")
+
+    @property
+    def has_changed_turn(self) -> bool:
+        """Whether a turn ends otherwise than it did, and no decision has been about that."""
+        return bool(self._not_accepted(self._changed_turns))
 
     async def step_to_keep(self, call: Call, passed: Sequence[StoredCall]) -> ChangedStep | None:
         """For a hold about these stored calls, return the changed step that may have caused it."""
@@ -112,9 +117,9 @@ class OutdatedDecisions:
         if (
             divergence.is_strict
             and not self._replay.before_cancel
-            and (turns := self._not_accepted(self._shortened_turns))
+            and (turns := self._not_accepted(self._changed_turns))
         ):
-            await self._stop(call, turns[0], f"it calls {call.label} {_SHORTENED_TURN}", [each.id for each in turns])
+            await self._stop(call, turns[0], f"it calls {call.label} {_CHANGED_TURN}", [each.id for each in turns])
         if call.caller.handling is not None and not call.is_kept:
             await self._check_cleanup(call)
         if self._unapproved:

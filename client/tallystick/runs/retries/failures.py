@@ -161,6 +161,10 @@ class Failures:
             return True
         return isinstance(error, BaseExceptionGroup) and all(map(self.is_of_calls, error.exceptions))
 
+    def has_led_to(self, error: BaseException) -> bool:
+        """Return whether an error is the failure of a call, or has one among its causes."""
+        return bool(self._failures_in(error))
+
     def forgotten_by(self, error: BaseException, *, is_strict: bool = False) -> list[Failure]:
         """Return the failures to forget if this error ends the execution."""
         if is_own_cancel(error) and not self._matching(error):  # A task has replaced the error of its step.
