@@ -145,6 +145,29 @@ class ParallelErrors:
         (warning,) = (each for each in PROGRAM["warnings"] if each.startswith("tool/book was cut off"))
         self.check_cleanup("released" in calls, warning)
 
+    @pytest.mark.long
+    def test_a_tool_finishes_if_the_tool_beside_it_raises_a_cancel_by_itself(self):
+        calls = []
+
+        async def ship() -> str:
+            """Ship the order."""
+            await asyncio.sleep(1)
+            raise asyncio.CancelledError
+
+        async def book() -> str:
+            """Book the order."""
+            await asyncio.sleep(10)
+            calls.append("booked")
+            return "booked"
+
+        async def scenario(_cluster, client):
+            async with client.worker(replayed):
+                await has_status(await client.agent("ann").start(replayed), "failed")
+
+        PROGRAM["body"] = lambda agent: self.turn(agent, ship, book)
+        simulate(scenario)
+        assert calls == ["booked"]
+
 
 class ParallelToolSteps(ParallelErrors):
     """Further tests for the adapters that make each tool call a step."""

@@ -40,8 +40,8 @@ class StepOptions(TypedDict, total=False):
     If a tool's last error would end the turn, the tools beside it get up to a minute to finish, so that a retry doesn't
     repeat them. The run gets a warning if one takes longer. Tools that wait for a permit may still begin in that time.
     A tool that is waiting for an answer may lose its open question, and then asks again in a retry. A guardrail that
-    trips, invalid arguments, Tallystick's own errors and a `CancelledError` end the turn without that wait. After the
-    first three, the run's warnings name the tools that were cut off.
+    trips, invalid arguments and Tallystick's own errors end the turn without that wait. The run's warnings then name
+    the tools that were cut off.
 
     A tool that exceeds its `timeout_s` fails the turn in OpenAI's SDK, whatever its `failure_error_function` is. To let
     the model see a timeout, use the SDK's own `function_tool(timeout=...)`.

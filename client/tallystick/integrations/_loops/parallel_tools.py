@@ -8,8 +8,10 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Any, Final, cast
 
 from tallystick.errors import TallystickError
+from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import function_in
+from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel
 from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import Execution, execution_of
 from tallystick.workflows.suspension import only_waits
@@ -25,11 +27,11 @@ class ErrorOrder:
 
     def __init__(self, execution: Execution, outer: Scope) -> None:
         self._execution, self._outer = execution, outer
-        self._held: dict[asyncio.Event, Exception] = {}
+        self._held: dict[asyncio.Event, BaseException] = {}
         """The errors in their order, each by the event that is set when it is no longer held back."""
 
     @asynccontextmanager
-    async def holding(self, error: Exception, runner: asyncio.Task[Any]) -> AsyncIterator[Exception | None]:
+    async def holding(self, error: BaseException, runner: asyncio.Task[Any]) -> AsyncIterator[BaseException | None]:
         """Let the block hold back the error of a task. It gets the first earlier error, and ends only after those."""
         first, before = next(iter(self._held.values()), None), next(reversed(self._held), None)
         self._held[own := asyncio.Event()] = error
@@ -68,7 +70,7 @@ class ParallelTools:
     @asynccontextmanager
     async def calling(self, outer: Scope, name: str) -> AsyncIterator[None]:
         """Let the block make a call. Its error is held back until the other calls have ended or only wait."""
-        self._open[name] = None
+        self._open[name], cancels_before = None, cancels_of_task()
         try:
             try:
                 yield
@@ -80,6 +82,11 @@ class ParallelTools:
             self._unfinished.pop(name, None)
             if not isinstance(error, TallystickError):
                 await self.hold_back(outer, error)
+            raise
+        except asyncio.CancelledError as cancel:
+            if is_own_cancel(cancel, cancels_before) and not is_cut_for_good(outer):
+                self._unfinished.pop(name, None)
+                await self.hold_back(outer, cancel)
             raise
         self._unfinished.pop(name, None)
 
@@ -93,7 +100,7 @@ class ParallelTools:
                 "since it may be half done, and a retry may repeat it"
             )
 
-    async def hold_back(self, outer: Scope, error: Exception) -> None:
+    async def hold_back(self, outer: Scope, error: BaseException) -> None:
         """Wait until the open calls have ended or only wait, since this error of a tool is about to end their turn."""
         if (execution := execution_of(outer)) is None or is_dry_run():
             return

@@ -11,6 +11,8 @@ from uuid import UUID
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 
+from tallystick._util.task_cancels import cancels_of
+from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.parallel_tools import LOOK_AGAIN_S, SETTLE_S, ErrorOrder, warn_of_slow_work
 from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import Execution
@@ -58,7 +60,10 @@ class Settling(BaseCallbackHandler):
 
     async def _settle(self, run_id: UUID, error: BaseException) -> None:
         """Let the work beside a failed task finish. LangGraph would cancel it or leave it running, and repeat it."""
-        if not ((part := self._open.get(run_id)) and (own := part.runner) and isinstance(error, Exception)):
+        if not ((part := self._open.get(run_id)) and (own := part.runner)):
+            return
+        is_own_cancel = type(error) is asyncio.CancelledError and not (cancels_of(own) or is_cut_for_good(part.scope))
+        if not (isinstance(error, Exception) or is_own_cancel):
             return
         part.runner, inner = None, [each for each in map(self._open.get, part.inner) if each]
         if isinstance(error, GraphBubbleUp):
