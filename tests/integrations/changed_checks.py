@@ -1,10 +1,12 @@
-"""A deploy changes a guardrail or validator while a run waits behind the turn that it has checked."""
+"""A replay repeats a guardrail or validator, after a deploy has changed it or a kill has interrupted it."""
+
+import asyncio
 
 import pytest
 
 import tallystick
 from tests.integrations.durable_scenario import shown_output, simulate, world
-from tests.simulated.workflows.harness import has_status, killed_afterwards
+from tests.simulated.workflows.harness import has_status, killed_afterwards, poll
 from tests.simulated.workflows.test_deploys import is_held
 
 CODE = {}
@@ -32,11 +34,23 @@ async def with_fallback(agent):
     return outcome
 
 
+@tallystick.workflow(strict=True)
+async def with_cleanup(agent):
+    await close("opened")
+    try:
+        await CODE["checked_turn"](CODE["verdict"])
+    finally:
+        await pay_by_hand()
+
+
 class ChangedChecks:
     """A subclass has `turn(agent, check, rejects=...)`, which says "twice", and `conversation`.
 
     Its fixture `check` names the checks that reject a turn with an error of the framework. "own error" raises its own.
+    `checked_turn(verdict)` streams a reply to "hi", and rejects it if `await verdict()` is true. It saves nothing.
     """
+
+    status_after_own_error = "cancelled"
 
     async def _wait_and_deploy(self, cluster, client, check, *, rejects):
         CODE.update(turn=self.turn, check=check, rejects=not rejects)
@@ -98,3 +112,33 @@ class ChangedChecks:
             assert "done: twice" not in [each.text for each in await self.conversation(client, "ann")]
 
         simulate(scenario)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("outcome", ["rejects", "passes", "raises"])
+    def test_a_cancel_after_a_kill_during_the_check_still_cleans_up(self, outcome):
+        checks = []
+
+        async def verdict():
+            checks.append(outcome)
+            if len(checks) == 1:
+                await asyncio.Event().wait()
+            if outcome == "raises":
+                raise ValueError("no")
+            return outcome == "rejects"
+
+        async def is_checking():
+            return bool(checks)
+
+        async def scenario(cluster, client):
+            async with killed_afterwards(cluster, with_cleanup):
+                run = await client.agent("ann").start(with_cleanup)
+                await poll(is_checking, within_s=20, what="the check has begun")
+                await asyncio.sleep(1)  # This lets the simulated nodes store the output.
+            await run.cancel()
+            async with client.worker(with_cleanup):
+                await has_status(run, self.status_after_own_error if outcome == "raises" else "cancelled")
+            return "".join(await shown_output(run)), (await run.info()).warnings
+
+        CODE.update(checked_turn=self.checked_turn, verdict=verdict)
+        assert simulate(scenario) == ("done: hi" if outcome == "passes" else "", ())
+        assert list(world.bank.values()) == ["by hand"]

@@ -5,7 +5,7 @@ import asyncio
 import agents
 import pytest
 
-from tallystick.integrations.openai_agents import TallystickSessions
+from tallystick.integrations.openai_agents import TallystickSessions, run_agent_streamed
 from tests.integrations.changed_checks import ChangedChecks
 from tests.integrations.openai_agents import test_durable
 from tests.integrations.openai_agents.test_durable import answer, bot
@@ -40,3 +40,9 @@ class TestGuardrails(ChangedChecks):
         else:
             desk.output_guardrails = [agents.OutputGuardrail(guard)]
         return await answer(desk, "twice", session=TallystickSessions(agent.client).session("ann"))
+
+    async def checked_turn(self, verdict):
+        async def guard(*_):
+            return agents.GuardrailFunctionOutput(None, tripwire_triggered=await verdict())
+
+        await run_agent_streamed(bot().clone(output_guardrails=[agents.OutputGuardrail(guard)]), "hi")

@@ -1,9 +1,10 @@
 """A deploy changes an output validator while a run is open."""
 
 import pytest
-from pydantic_ai import ModelRetry
+from pydantic_ai import Agent, ModelResponse, ModelRetry, TextPart
+from pydantic_ai.models.function import FunctionModel
 
-from tallystick.integrations.pydantic_ai import TallystickConversationStore
+from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations.changed_checks import ChangedChecks
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.pydantic_ai.test_durable import bot
@@ -13,6 +14,7 @@ pytestmark = pytest.mark.slow
 
 class TestValidators(ChangedChecks):
     conversation = test_durable.TestScenario.conversation
+    status_after_own_error = "failed"  # Pydantic AI raises the validator's error in place of the cancel.
 
     @pytest.fixture(params=[0, 1], ids=["no retry", "one retry"])
     def check(self, request):
@@ -31,3 +33,31 @@ class TestValidators(ChangedChecks):
             result = await desk.run("twice", conversation=conversation, retries={"output": int(check == 1)})
             await store.save(result)
         return result.output
+
+    async def checked_turn(self, verdict):
+        desk = bot()
+
+        @desk.output_validator
+        async def validate(text: str) -> str:
+            if await verdict():
+                raise ModelRetry("no")
+            return text
+
+        await desk.run("hi")
+
+    @pytest.mark.long
+    def test_a_relaxed_validator_holds_the_run_before_it_uses_a_rejected_reply(self, monkeypatch):
+        async def turn(_agent, _check, *, rejects):
+            model = FunctionModel(lambda said, _: ModelResponse([TextPart("draft" if len(said) == 1 else "final")]))
+            desk = Agent(model, name="bot", capabilities=[TallystickDurability()])
+
+            @desk.output_validator
+            def validate(text: str) -> str:
+                if rejects and text == "draft":
+                    raise ModelRetry("no")
+                return text
+
+            return (await desk.run("Go.")).output
+
+        self.turn = turn
+        assert self._check_hold("", monkeypatch, rejects=False) == ("final", "final")

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from tallystick._blocking.portal import BorrowedPortal
@@ -67,6 +67,8 @@ from tallystick.runs.threads import POOL_TASK, PoolTask
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import execution_of
+
+T = TypeVar("T")
 
 REFUSED: Final = "This tool call was refused, and has not been made."
 DECLINED: Final = "A person has declined this tool call."
@@ -282,6 +284,39 @@ class Loop:
         if self._goes_further(label, place) or (label == f"model/{self.name}" and is_exceeded_limit(error)):
             raise error
 
+    async def run(self, work: Awaitable[T]) -> T:
+        """Await the framework's run. A replay gets the run's cancel in place of the first error of a check."""
+        try:
+            result = await work
+        except Exception as error:
+            if not self._is_cancel_due(error):
+                raise
+            first_error = error
+        else:
+            self.check_may_finish()
+            return result
+        await self._wait_for_cancel()  # Within the handler, the run would be held for a new error.
+        raise first_error
+
+    async def before_return(self) -> None:
+        """Give a replay the run's cancel within a turn that hadn't ended. Its next call may be that of a `finally`."""
+        if self._is_cancel_due(None):
+            await self._wait_for_cancel()
+
+    def _is_cancel_due(self, error: Exception | None) -> bool:
+        scope = self.scope or _scope()
+        if scope.inside or not ((execution := execution_of(scope)) and execution.cancellation.is_pending):
+            return False
+        return RememberedEnd(scope, self.id).is_new(error) and not (self._has_kept_calls() or self.unreached_reply())
+
+    async def _wait_for_cancel(self) -> None:
+        """A replay gets its cancel at a new call."""
+        await self.call(f"agent/{self.name}/end", None, partial(asyncio.sleep, 0), ONE_ATTEMPT)
+
+    def _has_kept_calls(self) -> bool:
+        notes = (self.scope or _scope()).run.replay.notes
+        return any(notes.get(KEPT, digest_of(name)) for name in self._names)
+
     def check_may_finish(self) -> None:
         """Raise that error again if the loop now has a result, before anything is saved or shown."""
         if error := RememberedEnd(self.scope or _scope(), self.id).framework_error():
@@ -372,8 +407,7 @@ class Loop:
         if self._answers.get(str(place), True) is not True:
             return self.refusal_text(place)
         scope = self.scope or _scope()
-        has_other_names = any(scope.run.replay.notes.get(KEPT, digest_of(name)) for name in self._names)
-        is_waiting = not (self._may_have_run.get(str(place), True) or has_other_names)
+        is_waiting = not (self._may_have_run.get(str(place), True) or self._has_kept_calls())
         return NOT_MADE if is_waiting and is_cut_for_good(scope) else NO_RESULT
 
     def _note_start(self, label: str, place: JSON, *, may_have_run: bool) -> None:
@@ -405,7 +439,12 @@ class Loop:
                     execution.control.output.begin_attempt(Scope(scope.run, name), 1)
 
         if self._replies and FRAMEWORK_LOOPS.get()[:1] == (self,):
-            await self.call(f"withdraw/{self.name}", len(self._replies), withdraw, ONE_ATTEMPT)
+            try:
+                await self.call(f"withdraw/{self.name}", len(self._replies), withdraw, ONE_ATTEMPT)
+            except asyncio.CancelledError:
+                if is_cut_for_good(_scope()) and not is_dry_run():  # No later execution would make the step.
+                    await withdraw()
+                raise
 
     def awaits_approval(self, place: JSON, tool: str) -> bool:
         """Return whether an earlier execution has asked for this approval, and none has got the answer."""
@@ -641,7 +680,7 @@ def open_loop(
         ):
             yield loop
             loop.check_may_finish()
-            RememberedEnd(scope, given.id).note_result()
+            RememberedEnd(scope, given.id).note_result(loop.unreached_reply())
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)
         if isinstance(error, Exception):

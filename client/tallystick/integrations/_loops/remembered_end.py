@@ -21,7 +21,7 @@ class RememberedEnd:
     | the loop had ended with         | and a replay would end it otherwise                         |
     | an error of its framework       | that error is raised again, as long as the code handles it  |
     | an error of the program's hooks | the run gets a warning, and a strict one is held            |
-    | a result                        | the same                                                    |
+    | a result                        | the same, also if it would now finish with an earlier reply |
     """
 
     def __init__(self, scope: Scope, loop_id: JSON) -> None:
@@ -44,9 +44,18 @@ class RememberedEnd:
         note = self._earlier_end()
         return bool(note and self._execution and note.value.get("failed_in_retry") == self._execution.retries)
 
-    def note_result(self) -> None:
-        """Record that the loop has finished."""
-        if self.had_own_error:
+    def is_new(self, error: Exception | None) -> bool:
+        """Return whether no execution has got past the loop, which now ends with a result or with this error."""
+        if isinstance(error, TallystickError) or (error and self._scope.failures.has_led_to(error)):
+            return False  # Such an error has no note here.
+        return not (self._notes.get(BEGUN, self._end_key) or self._notes.get(BEGUN, self._error_key))
+
+    def note_result(self, unreached: StoredCall | None) -> None:
+        """Record that the loop has finished, if need be in front of a stored model call."""
+        # A retry may be meant to accept the reply that a validator had rejected.
+        if unreached and self._execution and (self.had_finished or not self._execution.retries):
+            self._scope.run.replay.outdated.add_changed_turn(unreached)
+        elif self.had_own_error:
             self.note_change()
         else:
             self._note_end({})

@@ -132,8 +132,7 @@ async def _run(
         if (session := options.get("session")) is not None:
             session = options["session"] = TurnSession(session, copies.loop, options.get("context"))
         try:
-            result = await run(copies.agent(agent), prompt, **options)
-            copies.loop.check_may_finish()
+            result = await copies.loop.run(run(copies.agent(agent), prompt, **options))
             await copies.release_text(result.final_output)
             if session is not None:
                 await session.store()
@@ -155,6 +154,7 @@ async def _run(
                 await _save_so_far(copies, session)
             raise
         copies.loop.unsaved.withdraw()
+        await copies.loop.before_return()
         return result
 
 

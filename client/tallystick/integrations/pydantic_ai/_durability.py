@@ -287,8 +287,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             counted = RunUsage(requests=ctx.usage.requests)
             try:
                 with tallying(ctx.usage, counted.incr):
-                    result = await super().wrap_run(ctx, handler=handler)
-                loop.check_may_finish()
+                    result = await loop.run(super().wrap_run(ctx, handler=handler))
             except (asyncio.CancelledError, UsageLimitExceeded) as error:
                 running.withdraw_unchecked()
                 running.leave_to(turn, error)
@@ -320,6 +319,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             if "run_id" in restore_stamps(loop, 0, result.new_messages(), *fields):
                 _REORDERED.add(loop.scope)
             note_turn(loop, result.new_messages())
+            if turn is None:  # Otherwise its save gets the cancel, and keeps the answer.
+                await loop.before_return()
             return result
 
     async def wrap_node_run(self, ctx: RunContext[Any], *, node: Any, handler: Any) -> Any:

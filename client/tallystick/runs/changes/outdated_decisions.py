@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 SKIPS_ANSWER: Final = "without having come to a question that a person has answered with something other than yes"
 
 _CHANGED_TURN: Final = (
-    "although an agent's turn no longer ends as it did before, so both that turn's work and a fallback for it may "
-    "happen. A deploy may have changed a limit, a guardrail or a validator, or parallel turns may share their usage"
+    "although an agent's turn no longer ends as it did before, so the run may repeat that turn's work or use a "
+    "rejected reply. A deploy may have changed a limit, a guardrail or a validator, or parallel turns may share usage"
 )
 _DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
 _AWAITS_OTHERS: Final = (WAIT_FOR, RESULT, RESULTS, "agent.run")
