@@ -6,6 +6,7 @@ import pytest
 
 import tallystick
 from tests.integrations.durable_scenario import shown_output, simulate, world
+from tests.integrations.loop_checks import PROGRAM, execute
 from tests.simulated.workflows.harness import has_status, killed_afterwards, poll
 from tests.simulated.workflows.test_deploys import is_held
 
@@ -142,3 +143,16 @@ class ChangedChecks:
         CODE.update(checked_turn=self.checked_turn, verdict=verdict)
         assert simulate(scenario) == ("done: hi" if outcome == "passes" else "", ())
         assert list(world.bank.values()) == ["by hand"]
+
+    def test_a_reply_that_a_retry_accepts_is_in_the_output_again(self):
+        executions = []
+
+        async def verdict():
+            return len(executions) == 1
+
+        async def body(_agent):
+            executions.append(1)
+            await self.checked_turn(verdict)
+
+        execute(body, retries=1)
+        assert ("".join(PROGRAM["output"]), PROGRAM["warnings"]) == ("done: hi", ())

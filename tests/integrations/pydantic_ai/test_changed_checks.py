@@ -1,13 +1,18 @@
 """A deploy changes an output validator while a run is open."""
 
 import pytest
-from pydantic_ai import Agent, ModelResponse, ModelRetry, TextPart
+from pydantic_ai import Agent, ModelResponse, ModelRetry, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
+import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
-from tests.integrations.changed_checks import ChangedChecks
+from tests.integrations.changed_checks import CHANGED, ChangedChecks
+from tests.integrations.durable_scenario import shown_output, simulate
+from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.pydantic_ai.test_durable import bot
+from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 
@@ -61,3 +66,43 @@ class TestValidators(ChangedChecks):
 
         self.turn = turn
         assert self._check_hold("", monkeypatch, rejects=False) == ("final", "final")
+
+    @pytest.mark.long
+    @pytest.mark.parametrize("is_retried", [False, True])
+    def test_a_relaxed_validator_holds_the_run_before_it_drops_a_tool_call(self, is_retried):
+        executions = []
+
+        async def pay() -> None:
+            if is_retried:
+                raise ConnectionError
+            await tallystick.current_run().agent.sleep(10)
+
+        def respond(said, _info):
+            return ModelResponse([TextPart("draft") if len(said) == 1 else ToolCallPart("pay")])
+
+        async def body(_agent):
+            executions.append(1)
+            desk = Agent(FunctionModel(respond), name="bot", tools=[pay], capabilities=[TallystickDurability()])
+
+            @desk.output_validator
+            def validate(text: str) -> str:
+                if len(executions) == 1:
+                    raise ModelRetry("Pay first.")
+                return text
+
+            return (await desk.run("Go.")).output
+
+        async def scenario(_cluster, client):
+            async with client.worker(replayed):
+                run = await client.agent("ann").start(replayed)
+                if is_retried:
+                    await has_status(run, "failed")
+                    await run.retry()
+                assert CHANGED in (await is_held(run)).detail
+                await run.resolve("repeat")
+                result = await run.result(timeout_s=60)
+            assert not any("agent/bot" in each for each in (await run.info()).warnings)
+            return result, await shown_output(run)
+
+        PROGRAM["body"] = body
+        assert simulate(scenario) == ("draft", ["draft"])

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import nullcontext
-from functools import cached_property
+from functools import cached_property, partial
+from itertools import count, takewhile
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -50,6 +51,11 @@ class ToolCalls:
         is_of_reply = isinstance(place, list) and place[0] == self.reply_number and isinstance(place[1], int)
         next_reply = f"model/{self._name}", self.reply_number + 1
         return is_of_reply and self._has(*next_reply) and not self._has(label, place)
+
+    def has_later_calls(self) -> bool:
+        """Return whether an earlier execution has begun the first tool call of a later reply, or its approval."""
+        numbers = takewhile(partial(self._has, f"model/{self._name}"), count(self.reply_number + 1))
+        return any(self._has(label, [number, 0]) for number in numbers for label in self._labels)
 
     def check_reached(self, besides: Collection[JSON] = ()) -> None:
         """Raise `Invalid` if the framework has refused a stored call, since the model would then make it again."""

@@ -294,14 +294,16 @@ class Loop:
             first_error = error
         else:
             self.check_may_finish()
+            if self._finishes_otherwise() or self.has_begun(f"agent/{self.name}/finish", None):
+                await self._call_at_end("finish", is_effect=True)  # A strict run is held before the turn is saved.
             return result
-        await self._wait_for_cancel()  # Within the handler, the run would be held for a new error.
+        await self._call_at_end("end")  # Within the handler, the run would be held for a new error.
         raise first_error
 
     async def before_return(self) -> None:
         """Give a replay the run's cancel within a turn that hadn't ended. Its next call may be that of a `finally`."""
         if self._is_cancel_due(None):
-            await self._wait_for_cancel()
+            await self._call_at_end("end")
 
     def _is_cancel_due(self, error: Exception | None) -> bool:
         scope = self.scope or _scope()
@@ -309,9 +311,25 @@ class Loop:
             return False
         return RememberedEnd(scope, self.id).is_new(error) and not (self._has_kept_calls() or self.unreached_reply())
 
-    async def _wait_for_cancel(self) -> None:
-        """A replay gets its cancel at a new call."""
-        await self.call(f"agent/{self.name}/end", None, partial(asyncio.sleep, 0), ONE_ATTEMPT)
+    async def _call_at_end(self, name: str, *, is_effect: bool = False) -> None:
+        """Make a step that does nothing, since only a new call can get a replay's cancel or be held."""
+        await self.call(f"agent/{self.name}/{name}", None, partial(asyncio.sleep, 0), ONE_ATTEMPT, is_effect=is_effect)
+
+    def _finishes_otherwise(self) -> bool:
+        """Return whether the loop's result contradicts an earlier execution, and record that."""
+        scope = self.scope or _scope()
+        earlier, replay = RememberedEnd(scope, self.id), scope.run.replay
+        if earlier.had_own_error:
+            earlier.note_change()
+            return True
+        if execution_of(scope) is None or earlier.had_finished_after(self.tool_calls.reply_number):
+            return False
+        if (later := self.unreached_reply()) is None:
+            return False
+        if replay.retries and not (earlier.had_finished or self.tool_calls.has_later_calls()):
+            return False  # The retry is meant to accept a reply that a validator had rejected.
+        replay.outdated.add_changed_turn(later)
+        return True
 
     def _has_kept_calls(self) -> bool:
         notes = (self.scope or _scope()).run.replay.notes
@@ -445,6 +463,17 @@ class Loop:
                 if is_cut_for_good(_scope()) and not is_dry_run():  # No later execution would make the step.
                     await withdraw()
                 raise
+
+    async def restore_text(self, text: str) -> None:
+        """Put the last reply into the run's output again if it has passed a check that had rejected it before."""
+
+        async def restore() -> None:
+            if execution := execution_of(scope := _scope()):
+                execution.control.output.begin_attempt(Scope(scope.run, self._replies[-1]), 1)
+            self.emit(text)
+
+        if text and self.replays_result(f"withdraw/{self.name}", len(self._replies)):
+            await self.call(f"output/{self.name}", len(self._replies), restore, ONE_ATTEMPT)
 
     def awaits_approval(self, place: JSON, tool: str) -> bool:
         """Return whether an earlier execution has asked for this approval, and none has got the answer."""
@@ -680,7 +709,7 @@ def open_loop(
         ):
             yield loop
             loop.check_may_finish()
-            RememberedEnd(scope, given.id).note_result(loop.unreached_reply())
+            RememberedEnd(scope, given.id).note_result(loop.tool_calls.reply_number)
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)
         if isinstance(error, Exception):

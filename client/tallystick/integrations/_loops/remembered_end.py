@@ -36,6 +36,7 @@ class RememberedEnd:
 
     @property
     def had_finished(self) -> bool:
+        """Whether an earlier execution has got the loop's result."""
         return bool((note := self._earlier_end()) and "failed_in_retry" not in note.value)
 
     @property
@@ -44,21 +45,20 @@ class RememberedEnd:
         note = self._earlier_end()
         return bool(note and self._execution and note.value.get("failed_in_retry") == self._execution.retries)
 
+    def had_finished_after(self, replies: int) -> bool:
+        """Return whether an earlier execution has got a result after this many replies of the model."""
+        return bool((note := self._earlier_end()) and note.value.get("replies") == replies)
+
     def is_new(self, error: Exception | None) -> bool:
         """Return whether no execution has got past the loop, which now ends with a result or with this error."""
         if isinstance(error, TallystickError) or (error and self._scope.failures.has_led_to(error)):
             return False  # Such an error has no note here.
         return not (self._notes.get(BEGUN, self._end_key) or self._notes.get(BEGUN, self._error_key))
 
-    def note_result(self, unreached: StoredCall | None) -> None:
-        """Record that the loop has finished, if need be in front of a stored model call."""
-        # A retry may be meant to accept the reply that a validator had rejected.
-        if unreached and self._execution and (self.had_finished or not self._execution.retries):
-            self._scope.run.replay.outdated.add_changed_turn(unreached)
-        elif self.had_own_error:
-            self.note_change()
-        else:
-            self._note_end({})
+    def note_result(self, replies: int) -> None:
+        """Record that the loop has finished after this many replies."""
+        if not self.had_own_error:
+            self._note_end({"replies": replies})
 
     def note_error(self, error: Exception, last_calls: Iterable[str]) -> None:
         """Take the error that has ended the loop, and the names of the calls for its last reply."""

@@ -86,6 +86,7 @@ class DurableCopies:
         self.final_reply: list[dict[str, Any]] = []
         """The items of a complete reply that asks for no tool, unless a guardrail has to check it."""
         self._held_text: list[str] = []
+        self._last_output: list[Any] = []
         self._has_handled_error = False
         self._verdicts: dict[str, list[dict[str, Any]]] = {}
         self._agents: dict[int, Agent[Any]] = {}
@@ -191,6 +192,8 @@ class DurableCopies:
             self._held_text.append(final_output)
         if text := "".join(self._held_text):
             await self.loop.call(f"output/{self.loop.name}", None, emit, self.options.tool)
+        else:
+            await self.loop.restore_text(Response.model_construct(output=self._last_output).output_text)
 
     async def _keep_streamed_text(self) -> None:
         """Let the last reply stay in the output, or bring it back if an earlier execution has withdrawn it."""
@@ -301,6 +304,7 @@ class DurableCopies:
             self._places[item.get("call_id") or item.get("id")] = [self._replies, position]
         output = Response.model_construct(output=stored["output"]).output  # As OpenAI's client, it validates nothing.
         response = ModelResponse(**{**stored, "output": output, "usage": deserialize_usage(stored["usage"])})
+        self._last_output = output
         if not self.final_reply:
             self._open_replies[self._replies] = response
         return response

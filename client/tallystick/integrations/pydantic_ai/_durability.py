@@ -307,7 +307,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             finally:
                 _RUNNING.set(around)
             if running.text:
-                await running.text.revise(_final_text(result))
+                await running.text.revise(text := _final_text(result))
+                await loop.restore_text(text)
             if around is None and ctx.usage.requests > counted.requests:
                 warn_once(
                     f"the usage of agent {self.name!r} has requests from elsewhere. If a subagent has made them, give "
