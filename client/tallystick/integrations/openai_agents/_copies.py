@@ -43,6 +43,7 @@ from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, checked_tool
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
+from tallystick.integrations.openai_agents._input_verdicts import InputVerdicts
 from tallystick.runs.http_errors import TRANSIENT_EVENTS
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
@@ -74,6 +75,7 @@ class DurableCopies:
         self.suspension: Suspended | None = None
         self.loop: Final = loop
         self.options: Final = options
+        self.input_verdicts: Final = InputVerdicts()
         self.has_started = False
         self.has_guardrails = self.has_hooks = self.omits_reasoning_ids = False
         self.checks_output = False
@@ -139,6 +141,8 @@ class DurableCopies:
 
         if id(agent) not in self._agents:
             made = self._agents[id(agent)] = _copy(agent, model=self.model(agent.model), get_all_tools=get_all_tools)
+            if len(self._agents) == 1:  # The SDK runs only the input guardrails of the starting agent.
+                made.input_guardrails = self.input_verdicts.watched(agent.input_guardrails)
             if agent.output_type not in (None, str):
                 with suppress(agents.UserError):  # The SDK refuses the type only if this agent gets a turn.
                     made.output_type = self._output_schema(agent.output_type)
@@ -440,6 +444,8 @@ class DurableCopies:
 
     async def _approve(self, tool: FunctionTool, data: agents.ToolInputGuardrailData) -> ToolGuardrailFunctionOutput:
         loop, place, arguments = self.loop, self._places[data.context.tool_call_id], data.context.tool_arguments
+        if not loop.replays_result(f"tool/{tool.name}", place):
+            await self._in_tool(self.input_verdicts.wait())
         asks = loop.has_begun(f"approval/{tool.name}", place) or (
             not loop.has_begun(f"tool/{tool.name}", place) and await self._in_tool(_needs_approval(tool, data.context))
         )
@@ -461,6 +467,7 @@ class DurableCopies:
 
     async def _approve_hosted(self, request: agents.MCPToolApprovalRequest) -> agents.MCPToolApprovalFunctionResult:
         call, place = request.data, self._places[request.data.id]
+        await self.input_verdicts.wait()
         is_approved = await self.loop.approve(place, call.name, _parsed(call.arguments), {}, is_hosted=True)
         self._hosted_answers[call.id] = is_approved
         return {"approve": is_approved}

@@ -43,7 +43,7 @@ async def run_agent(
     """Do what `Runner.run` does, and in a workflow store each model call and tool call, so that none is repeated.
 
     A tool's `needs_approval` becomes a question to a person, and the session gets the turn's items once, at its end.
-    Outside a run, this is just `Runner.run`.
+    Function tools and approvals wait until the input guardrails have passed. Outside a run, this is just `Runner.run`.
 
     The question also shows the defaults that the tool's JSON schema has for omitted parameters. The call gets those
     values even if a deploy has changed them since, in which case the run gets a warning. That includes the fields of a
@@ -202,6 +202,8 @@ def _durable(
         copies.omits_reasoning_ids = config.reasoning_item_id_policy == "omit"
         copies.has_hooks, copies.usage = bool(options.get("hooks")), getattr(options.get("context"), "usage", None)
         provider = copies.provider(config.model_provider)
+        if config.input_guardrails:
+            config = replace(config, input_guardrails=copies.input_verdicts.watched(config.input_guardrails))
         options["run_config"] = replace(config, model=copies.model(config.model), model_provider=provider)
         if handlers := options.get("error_handlers"):
             options["error_handlers"] = {kind: each and copies.error_handler(each) for kind, each in handlers.items()}
