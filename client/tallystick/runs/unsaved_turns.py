@@ -64,6 +64,6 @@ def turn_warnings(values: Iterable[Mapping[str, Any]]) -> list[str]:
     return [
         f"{who} stopped after it had asked for {', '.join(sorted(tools))}. Later turns won't know of that, "
         "so a model may ask again. Give the effect a step with once_per, or retry the run if it has failed. A retry "
-        "repeats the calls that were unfinished, and also the rest of a graph's task if they are part of one"
+        "repeats the calls that were unfinished. In a graph, it repeats their whole tasks"
         for (_, who), tools in turns.items()
     ]
