@@ -250,9 +250,10 @@ async def test_a_certificate_of_another_node_is_refused() -> None:
     async with serving("b", credentials=b_shows) as b:
         options = (*CHANNEL_OPTIONS, name_override("b"))
         async with grpc.aio.secure_channel(b.endpoint, c_shows.channel, options) as channel:
-            link = RawLink(channel)
-            await link.try_send(Frame(messages=[numbered(1)]))
-            code, sentence, info = await link.refused()
+            with watched_log() as log:
+                await RawLink(channel).try_send(Frame(messages=[numbered(1)]))
+                await log.until("refused the connection of a peer")
+            code, sentence, info = await RawLink(channel).refused()  # A send could hide the server's status.
         assert (code, info["refusal"]) == (grpc.StatusCode.PERMISSION_DENIED, Refusal.WRONG_CERTIFICATE)
         assert sentence == "The certificate of node a does not contain the name a.node.tallystick."
         assert b.recorder.received == {}
