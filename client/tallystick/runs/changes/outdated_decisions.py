@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 SKIPS_ANSWER: Final = "without having come to a question that a person has answered with something other than yes"
 
 _CHANGED_TURN: Final = (
-    "although an agent's turn no longer ends as it did before, so the run may repeat that turn's work or use a "
+    "an agent's turn no longer ends as it did before, so the run may repeat that turn's work or use a "
     "rejected reply. A deploy may have changed a limit, a guardrail or a validator, or parallel turns may share usage"
 )
 _DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
@@ -94,7 +94,7 @@ class OutdatedDecisions:
     def add_changed_turn(self, earlier: StoredCall) -> None:
         """Record that a turn ends otherwise than it did. `earlier` is the stored call or note that shows it."""
         self._changed_turns.append(earlier)
-        self._notes.warn(f"a replay has continued {_CHANGED_TURN}")
+        self._notes.warn(f"a replay has found that {_CHANGED_TURN}")
 
     @property
     def has_changed_turn(self) -> bool:
@@ -119,7 +119,7 @@ class OutdatedDecisions:
             and not self._replay.before_cancel
             and (turns := self._not_accepted(self._changed_turns))
         ):
-            await self._stop(call, turns[0], f"it calls {call.label} {_CHANGED_TURN}", [each.id for each in turns])
+            await self._stop(call, turns[0], _CHANGED_TURN, [each.id for each in turns])
         if call.caller.handling is not None and not call.is_kept:
             await self._check_cleanup(call)
         if self._unapproved:
