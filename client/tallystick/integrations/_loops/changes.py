@@ -52,6 +52,12 @@ class ToolCalls:
         next_reply = f"model/{self._name}", self.reply_number + 1
         return is_of_reply and self._has(*next_reply) and not self._has(label, place)
 
+    def unreached_reply(self) -> StoredCall | None:
+        """Return the loop's next model call, if an earlier execution has got that far and this one hasn't."""
+        name = self._first_name(f"model/{self._name}", self.reply_number + 1)
+        later = self._scope.run.replay.stored.by_name.get(name)
+        return later if later and later.id not in self._scope.asked else None
+
     def has_later_calls(self) -> bool:
         """Return whether an earlier execution has begun the first tool call of a later reply, or its approval."""
         numbers = takewhile(partial(self._has, f"model/{self._name}"), count(self.reply_number + 1))
@@ -76,9 +82,12 @@ class ToolCalls:
         return sorted(each for each in labels if each.startswith(("tool/", APPROVAL)))
 
     def _has(self, label: str, place: JSON) -> bool:
-        run, digest = self._scope.run, call_digest(label, self._scope.identity, {"loop": self._id, "place": place})
-        name = call_name(run.name, label, digest, 1)
-        return name in run.replay.stored.by_name or run.replay.notes.get(KEPT, digest_of(name)) is not None
+        replay, name = self._scope.run.replay, self._first_name(label, place)
+        return name in replay.stored.by_name or replay.notes.get(KEPT, digest_of(name)) is not None
+
+    def _first_name(self, label: str, place: JSON) -> str:
+        digest = call_digest(label, self._scope.identity, {"loop": self._id, "place": place})
+        return call_name(self._scope.run.name, label, digest, 1)
 
 
 async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[object]]) -> object:

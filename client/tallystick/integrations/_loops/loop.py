@@ -16,7 +16,6 @@ from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from tallystick._blocking.portal import BorrowedPortal
-from tallystick._frameworks import is_exceeded_limit
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
@@ -119,6 +118,10 @@ class Loop:
     @cached_property
     def tool_calls(self) -> ToolCalls:
         return ToolCalls(self.scope or _scope(), self.name, self.id)
+
+    @cached_property
+    def earlier_end(self) -> RememberedEnd:
+        return RememberedEnd(self.scope or _scope(), self.name, self.id, self.tool_calls)
 
     @property
     def description(self) -> str:
@@ -237,11 +240,13 @@ class Loop:
             turn_input=given.to_store if given else "",
             may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
         )
-        earlier = RememberedEnd(outer, self.id)
-        is_doomed = earlier.had_own_error or earlier.framework_error() is not None
+        earlier = self.earlier_end if outer is self.scope and self.earlier_end.is_known else None
+        is_doomed = bool(earlier and earlier.had_failed)
         async with end.calling(label, self._digest(label, place), is_doomed=is_doomed) as name:
-            if self._outgrows_end(earlier, label, place):
-                step = replace(step, is_effect=True)  # A strict run is held before the call is paid for.
+            if earlier and not outer.run.replay.notes.get(KEPT, digest_of(first)):
+                has_begun, has_outcome = self.has_begun(label, place), self._replays_outcome(label, place)
+                if earlier.contradicts_call(label, place, has_begun=has_begun, has_outcome=has_outcome):
+                    step = replace(step, is_effect=True)  # A strict run is held before the call is paid for.
             if label == f"model/{self.name}":
                 self._replies.append(name)
                 self._last_calls.clear()
@@ -279,22 +284,19 @@ class Loop:
 
     def check_not_ended(self, label: str, place: JSON) -> None:
         """Raise the framework's error again if an earlier execution has ended the loop before this call."""
-        if (error := RememberedEnd(_scope(), self.id).framework_error()) is None or self.has_begun(label, place):
-            return
-        if self._goes_further(label, place) or (label == f"model/{self.name}" and is_exceeded_limit(error)):
-            raise error
+        if _scope() is self.scope and not self.has_begun(label, place):
+            self.earlier_end.check_new_call(label, place)
 
     async def run(self, work: Awaitable[T]) -> T:
         """Await the framework's run. A replay gets the run's cancel in place of the first error of a check."""
         try:
             result = await work
         except Exception as error:
-            if not self._is_cancel_due(error):
+            if not self.earlier_end.is_cancel_due(error) or self._has_kept_calls():
                 raise
             first_error = error
         else:
-            self.check_may_finish()
-            if self._finishes_otherwise() or self.has_begun(f"agent/{self.name}/finish", None):
+            if self.earlier_end.contradicts_result() or self.has_begun(f"agent/{self.name}/finish", None):
                 await self._call_at_end("finish", is_effect=True)  # A strict run is held before the turn is saved.
             return result
         await self._call_at_end("end")  # Within the handler, the run would be held for a new error.
@@ -302,76 +304,20 @@ class Loop:
 
     async def before_return(self) -> None:
         """Give a replay the run's cancel within a turn that hadn't ended. Its next call may be that of a `finally`."""
-        if self._is_cancel_due(None):
+        if self.earlier_end.is_cancel_due(None) and not self._has_kept_calls():
             await self._call_at_end("end")
-
-    def _is_cancel_due(self, error: Exception | None) -> bool:
-        scope = self.scope or _scope()
-        if scope.inside or not ((execution := execution_of(scope)) and execution.cancellation.is_pending):
-            return False
-        return RememberedEnd(scope, self.id).is_new(error) and not (self._has_kept_calls() or self.unreached_reply())
 
     async def _call_at_end(self, name: str, *, is_effect: bool = False) -> None:
         """Make a step that does nothing, since only a new call can get a replay's cancel or be held."""
         await self.call(f"agent/{self.name}/{name}", None, partial(asyncio.sleep, 0), ONE_ATTEMPT, is_effect=is_effect)
 
-    def _finishes_otherwise(self) -> bool:
-        """Return whether the loop's result contradicts an earlier execution, and record that."""
-        scope = self.scope or _scope()
-        earlier, replay = RememberedEnd(scope, self.id), scope.run.replay
-        if earlier.had_own_error:
-            earlier.note_change()
-            return True
-        if execution_of(scope) is None or earlier.had_finished_after(self.tool_calls.reply_number):
-            return False
-        if (later := self.unreached_reply()) is None:
-            return False
-        if replay.retries and not (earlier.had_finished or self.tool_calls.has_later_calls()):
-            return False  # The retry is meant to accept a reply that a validator had rejected.
-        replay.outdated.add_changed_turn(later)
-        return True
-
     def _has_kept_calls(self) -> bool:
         notes = (self.scope or _scope()).run.replay.notes
         return any(notes.get(KEPT, digest_of(name)) for name in self._names)
 
-    def check_may_finish(self) -> None:
-        """Raise that error again if the loop now has a result, before anything is saved or shown."""
-        if error := RememberedEnd(self.scope or _scope(), self.id).framework_error():
-            raise error
-
-    def _goes_further(self, label: str, place: JSON) -> bool:
-        # A guardrail runs beside the first model call, so that call may be new although the code is unchanged.
-        return label.startswith(("tool/", APPROVAL)) or (label == f"model/{self.name}" and place != 1)
-
-    def _outgrows_end(self, earlier: RememberedEnd, label: str, place: JSON) -> bool:
-        """Check a call against the loop's earlier end. Return whether it goes beyond that end and may still be made."""
-        if _scope().run.replay.notes.get(KEPT, digest_of(self._first_name(label, place))):
-            return False
-        if earlier.had_finished:
-            is_beyond = label.startswith(("model/", "withdraw/")) and not self.has_begun(label, place)
-        else:
-            error = earlier.framework_error()
-            has_failed = error is not None or earlier.had_own_error
-            is_beyond = has_failed and self._goes_further(label, place) and not self._replays_outcome(label, place)
-            if error and is_beyond:
-                raise error
-        if is_beyond:
-            earlier.note_change()
-        return is_beyond
-
-    def unreached_reply(self) -> StoredCall | None:
-        """Return the loop's next model call, if an earlier execution has got that far and this one hasn't."""
-        later = self._stored(f"model/{self.name}", self.tool_calls.reply_number + 1)
-        return later if later and later.id not in _scope().asked else None
-
     def note_error(self, scope: Scope, error: Exception) -> None:
-        """Take the error that has ended the loop. If it had got further before, a fallback may repeat its work."""
-        earlier = RememberedEnd(scope, self.id)
-        if is_exceeded_limit(error) and not earlier.framework_error() and (later := self.unreached_reply()):
-            scope.run.replay.outdated.add_changed_turn(later)
-        else:
-            earlier.note_error(error, self._last_calls)
+        """Take the error that has ended the loop."""
+        self.earlier_end.note_error(error, self._last_calls)
         self.parallel_tools.warn_of_cut_calls(scope, error)
 
     async def find_turn(self, label: str, place: JSON) -> None:
@@ -708,8 +654,7 @@ def open_loop(
             nullcontext() if is_in_hook or contestants else ending_in_order(scope, given.id),
         ):
             yield loop
-            loop.check_may_finish()
-            RememberedEnd(scope, given.id).note_result(loop.tool_calls.reply_number)
+            loop.earlier_end.note_result()
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)
         if isinstance(error, Exception):

@@ -70,7 +70,7 @@ class OpenTurn:
             await self.complete()
         messages = self._with_reply()
         if self.failure:
-            if self.loop and self.loop.unreached_reply():
+            if self.loop and self.loop.tool_calls.unreached_reply():
                 return []  # The conversation may have the whole turn already.
             messages = [each for each in messages if each.parts]
             is_fragment = bool(self.loop and self.loop.has_outage)
