@@ -2,16 +2,20 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import agents
 import pytest
+from agents.testing import ScriptedModel
+from openai.types.responses.response_output_item import McpApprovalRequest
 
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent, run_agent_streamed
-from tests.integrations.changed_checks import ChangedChecks
-from tests.integrations.durable_scenario import SCRIPTS, world
+from tests.integrations.changed_checks import ChangedChecks, with_fallback
+from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.openai_agents import test_durable
 from tests.integrations.openai_agents.test_durable import answer, bot
+from tests.simulated.workflows.harness import poll
 
 pytestmark = pytest.mark.slow
 
@@ -23,12 +27,15 @@ class TestGuardrails(ChangedChecks):
     def check(self, request):
         return request.param
 
-    async def turn(self, agent, check, *, rejects):
+    async def turn(self, agent, check, *, rejects, text="twice"):
+        async def has_replied():
+            return ("twice", 0) in world.finished
+
         async def guard(*_):
             if check == "own error" and rejects:
                 raise ValueError("no")
             if check == "input":
-                await asyncio.sleep(1.5)  # In simulated time, the model has replied by then.
+                await poll(has_replied, within_s=20, what="the model has replied")
             return agents.GuardrailFunctionOutput(None, tripwire_triggered=rejects)
 
         def guard_tool(_data):
@@ -42,13 +49,26 @@ class TestGuardrails(ChangedChecks):
             desk.input_guardrails = [agents.InputGuardrail(guard)]
         else:
             desk.output_guardrails = [agents.OutputGuardrail(guard)]
-        return await answer(desk, "twice", session=TallystickSessions(agent.client).session("ann"))
+        return await answer(desk, text, session=TallystickSessions(agent.client).session("ann"))
 
     async def checked_turn(self, verdict):
         async def guard(*_):
             return agents.GuardrailFunctionOutput(None, tripwire_triggered=await verdict())
 
         await run_agent_streamed(bot().clone(output_guardrails=[agents.OutputGuardrail(guard)]), "hi")
+
+    @pytest.mark.long
+    def test_a_relaxed_guardrail_does_not_repeat_the_tool_that_it_had_cut_off(self):
+        async def scenario(cluster, client):
+            run = await self._wait_and_deploy(cluster, client, "tool output", rejects=False)
+            before = dict(world.begun)
+            async with client.worker(with_fallback):
+                assert await run.result(timeout_s=30) == "rejected"
+            assert world.begun == before
+
+        self.turn = partial(self.turn, text="both")
+        simulate(scenario)
+        assert [amount for key, amount in world.bank.items() if key not in world.finished] == [4, "by hand"]
 
 
 @pytest.mark.long(keep=2)
@@ -74,3 +94,19 @@ def test_tools_and_approvals_wait_for_a_slow_input_guardrail(run, outcome, is_in
     else:
         assert (execute(body), world.bank, PROGRAM["warnings"]) == (None, {}, ())
         assert not any(":approval/" in each.name for each in PROGRAM["steps"])
+
+
+def test_so_does_the_approval_of_a_hosted_tool():
+    async def guard(*_):
+        await asyncio.sleep(5)
+        return agents.GuardrailFunctionOutput(None, tripwire_triggered=True)
+
+    async def body(_agent):
+        call = McpApprovalRequest(id="r", arguments="{}", name="pay", server_label="bank", type="mcp_approval_request")
+        tool = agents.HostedMCPTool({"type": "mcp", "server_label": "bank", "require_approval": "always"})
+        desk = agents.Agent("bot", model=ScriptedModel([[call]]), tools=[tool])
+        with pytest.raises(agents.InputGuardrailTripwireTriggered):
+            await answer(desk.clone(input_guardrails=[agents.InputGuardrail(guard)]))
+
+    execute(body)
+    assert not any(":approval/" in each.name for each in PROGRAM["steps"])

@@ -31,3 +31,15 @@ def test_a_retry_warns_if_a_call_that_has_taken_its_key_skips_an_added_approval(
     execute(body, retries=1)
     assert keys == [keys[0]] * 2
     assert ["without the approval that it now needs" in each for each in PROGRAM["warnings"]] == [True]
+
+
+def test_a_result_that_cannot_be_stored_is_reported_with_its_tool():
+    async def connect() -> object:
+        return object()
+
+    async def body(_agent):
+        with pytest.raises(Exception, match="the tool 'connect' has finished, but its result can't be stored"):
+            await Agent("test", name="bot", tools=[connect], capabilities=[TallystickDurability()]).run("go")
+        return "reported"
+
+    assert execute(body) == "reported"
