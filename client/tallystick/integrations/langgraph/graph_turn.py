@@ -32,6 +32,7 @@ from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
 from tallystick.integrations._loops.agent_context import check_skipped, find_change, outline, snapshot
 from tallystick.integrations._loops.ends import is_cut_for_good
+from tallystick.integrations._loops.errors import is_outage
 from tallystick.integrations._loops.inputs import NEW_TURN, LoopInput
 from tallystick.integrations._loops.loop import (
     Loop,
@@ -80,6 +81,7 @@ from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
+from tallystick.runs.retry import mark_futile
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.delays import STORED_PAUSE_S
@@ -162,6 +164,8 @@ async def run_graph(
         key: Identifies the turn, so that a deploy may reword its input. Calls in several tasks each need one. With a
             key, the default `thread_id` is `AGENT/KEY` in place of the agent's name.
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
+            Without `retry_on`, that other code gets another attempt only after a transient error, so that the refusal
+            of a guardrail stands.
             Its `limit` counts only the calls of LangChain's models. A node that calls a provider's SDK has to do so
             in a step with the same limit. A stream holds its permit until it ends. If that keeps out a call which
             its reader makes, the call fails with `Conflict` after three seconds.
@@ -658,6 +662,8 @@ class _Turn:
         if id(error) not in tasks.failed:
             return False
         _, part = tasks.failed[id(error)]
+        if not (part.request or part.has_tools or is_outage(error) or isinstance(error, TallystickError)):
+            mark_futile(error)  # It may be a guardrail's refusal, which another attempt could turn into a pass.
         failures[part.task] += 1
         replay, call.label = self._scope.run.replay, part.label
         if (pause_s := replay.plan_retry(part.label, part.retry, error, failures[part.task])) is None:
