@@ -110,3 +110,43 @@ def test_so_does_the_approval_of_a_hosted_tool():
 
     execute(body)
     assert not any(":approval/" in each.name for each in PROGRAM["steps"])
+
+
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize("later", ["allows", "rewords", "is removed", "follows a new one"])
+def test_a_replay_does_not_reveal_a_hidden_result(later, monkeypatch):
+    verdicts = agents.ToolGuardrailFunctionOutput
+    allow = agents.ToolOutputGuardrail(lambda _: verdicts.allow())
+    reword = agents.ToolOutputGuardrail(lambda _: verdicts.reject_content("not for you"))
+    guardrails = [agents.ToolOutputGuardrail(lambda _: verdicts.reject_content("hidden"))]
+
+    def deploy():
+        guardrails[:] = {"allows": [allow], "rewords": [reword], "is removed": []}.get(later, [allow, allow])
+
+    async def body(_agent):
+        desk = bot()
+        desk.tools[0].tool_output_guardrails = [*guardrails]
+        return [each.output for each in (await run_agent(desk, "go")).new_items if hasattr(each, "output")]
+
+    monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3)], [("refund", 4)]])
+    assert execute(body, [True], deploy) == ["hidden", "booked -4"]
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("side", ["input", "output"])
+def test_the_guardrails_of_parallel_calls_can_ask_the_same_agent(side):
+    async def guard(data):
+        judged = await agents.Runner.run(bot().clone(name="judge"), data.context.tool_arguments)
+        return agents.ToolGuardrailFunctionOutput.reject_content(judged.final_output)
+
+    async def body(_agent):
+        desk = bot()
+        if side == "input":
+            desk.tools[0].tool_input_guardrails = [agents.ToolInputGuardrail(guard)]
+        else:
+            desk.tools[0].tool_output_guardrails = [agents.ToolOutputGuardrail(guard)]
+        return [each.output for each in (await run_agent(desk, "both")).new_items if hasattr(each, "output")]
+
+    questions = '{"amount":3}', '{"amount":4}'
+    assert (execute(body), PROGRAM["warnings"]) == ([f"done: {each}" for each in questions], ())
+    assert [world.begun[each, 0] for each in questions] == [1, 1]

@@ -2,13 +2,14 @@
 
 import pytest
 from pydantic_ai import Agent, ModelResponse, ModelRetry, TextPart, ToolCallPart
+from pydantic_ai.capabilities import Hooks
 from pydantic_ai.models.function import FunctionModel
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations.changed_checks import CHANGED, ChangedChecks
 from tests.integrations.durable_scenario import shown_output, simulate
-from tests.integrations.loop_checks import PROGRAM, replayed
+from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.pydantic_ai.test_durable import bot
 from tests.simulated.workflows.harness import has_status
@@ -106,3 +107,23 @@ class TestValidators(ChangedChecks):
 
         PROGRAM["body"] = body
         assert simulate(scenario) == ("draft", ["draft"])
+
+
+def test_the_hooks_after_parallel_calls_can_ask_the_same_agent():
+    def judge(said, _):
+        judged.append(said[0].parts[0].content)
+        return ModelResponse([TextPart(f"{judged[-1]} is fine")])
+
+    judged, hooks = [], Hooks()
+
+    @hooks.on.after_tool_execute
+    async def check(_ctx, *, result, **_):
+        agent = Agent(FunctionModel(judge), name="judge", capabilities=[TallystickDurability()])
+        return (await agent.run(result)).output
+
+    async def body(_agent):
+        result = await bot().run("both", capabilities=[hooks])
+        return [each.content for each in result.all_messages()[2].parts]
+
+    assert (execute(body), PROGRAM["warnings"]) == (["booked 3 is fine", "booked 4 is fine"], ())
+    assert judged == ["booked 3", "booked 4"]

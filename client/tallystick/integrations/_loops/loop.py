@@ -10,6 +10,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, Final, TypeVar, cast
@@ -81,6 +82,8 @@ _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, howe
 SCOPES_WITH_LOOPS: Final[WeakSet[Scope]] = WeakSet()
 _open_loops: Final[set[tuple[Scope, str]]] = set()
 _series: Final[WeakKeyDictionary[Scope, dict[str, Series]]] = WeakKeyDictionary()
+_TOOL_CALL: Final[ContextVar[tuple[Loop, JSON] | None]] = ContextVar("tallystick_tool_call", default=None)
+"""The loop and the place of the tool call whose hooks and guardrails this task runs."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -271,6 +274,10 @@ class Loop:
             if call := self._open_calls.pop(name, None):
                 call.on_outcome(result)
             return result
+
+    def enter_tool_call(self, place: JSON) -> None:
+        """Count the agents that this task's hooks run for this call alone, since a replay reorders parallel calls."""
+        _TOOL_CALL.set((self, place))
 
     @property
     def has_outage(self) -> bool:
@@ -595,7 +602,10 @@ def open_loop(
     scope, key = _scope(), "" if key is None else str(key)
     if asyncio.get_running_loop() is not scope.run.loop:
         raise Invalid(f"agent {name!r} is durable only in async code. Await it in a workflow that is an `async def`")
-    kind = kind or name
+    around, kind = cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get()), kind or name
+    hooked, place = _TOOL_CALL.get() or (None, None)
+    if hooked and not key and around[-1:] == (hooked,) and hooked.scope is scope:
+        kind = digest_of([kind, hooked.id, place])
     digest = digest_of(["loop", kind, key])
 
     def refusal(problem: str, advice: str = "Give") -> Invalid:
@@ -618,7 +628,6 @@ def open_loop(
 
     if (overlaps := (scope, digest) in _open_loops) or (scope.asked_done and not key):
         raise refusal("twice at the same time" if overlaps else "after a call of done()")
-    around = cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get())
     is_in_hook = any(each.scope is scope for each in around)  # The frameworks make tasks for hooks and guardrails.
     contestants = contestants_in(scope) if is_in_hook else contestants_of(scope, task)
     if key:

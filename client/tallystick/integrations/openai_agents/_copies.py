@@ -43,6 +43,7 @@ from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, checked_tool
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
+from tallystick.integrations.openai_agents._hidden_results import HiddenResults
 from tallystick.integrations.openai_agents._input_verdicts import InputVerdicts
 from tallystick.runs.http_errors import TRANSIENT_EVENTS
 from tallystick.runs.pitfalls import warn_once
@@ -91,6 +92,7 @@ class DurableCopies:
         self._last_output: list[Any] = []
         self._has_handled_error = False
         self._verdicts: dict[str, list[dict[str, Any]]] = {}
+        self._hidden = HiddenResults(loop)
         self._agents: dict[int, Agent[Any]] = {}
         self._replies = 0
         self._places: dict[str, JSON] = {}
@@ -338,7 +340,7 @@ class DurableCopies:
             tool,
             on_invoke_tool=partial(self._invoke, tool, agent),
             tool_output_guardrails=[
-                agents.ToolOutputGuardrail(partial(self._verdict, at, each), name=each.get_name())
+                agents.ToolOutputGuardrail(partial(self._verdict, tool, at), name=each.get_name())
                 for at, each in enumerate(tool.tool_output_guardrails or ())
             ],
             tool_input_guardrails=[approval, *guardrails],
@@ -409,9 +411,13 @@ class DurableCopies:
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if spent is None:
             check_skipped(context.context, stored)
+        else:
+            self._hidden.forget(place)  # A retry has made the call again.
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
             context.usage.add(skipped := deserialize_usage(stored["usage"]))
             tally(context.usage, skipped)
+        if not tool.tool_output_guardrails and (text := self._hidden.replacement(place)) is not None:
+            return text  # A deploy has removed the guardrail.
         if "final" in stored:
             return TypeAdapter(final_type or Any).validate_json(json.dumps(stored["final"]))
         return stored["output"]
@@ -435,15 +441,25 @@ class DurableCopies:
         return verdict
 
     async def _verdict(
-        self, at: int, guardrail: agents.ToolOutputGuardrail[Any], data: agents.ToolOutputGuardrailData
+        self, tool: FunctionTool, at: int, data: agents.ToolOutputGuardrailData
     ) -> ToolGuardrailFunctionOutput:
-        stored = self._verdicts.get(data.context.tool_call_id, [])
+        """A guardrail can't release a result that was hidden before. It still runs, since its own calls are counted."""
+        guardrails, stored = tool.tool_output_guardrails or [], self._verdicts.get(data.context.tool_call_id, [])
         if at < len(stored):
-            return ToolGuardrailFunctionOutput(**stored[at])
-        return await self._in_tool(guardrail.run(data))
+            verdict = ToolGuardrailFunctionOutput(**stored[at])
+        else:
+            verdict = await self._in_tool(guardrails[at].run(data))
+        place = self._places[data.context.tool_call_id]
+        if verdict.behavior["type"] == "reject_content":
+            self._hidden.add(place, verdict.behavior["message"])
+        elif verdict.behavior["type"] != "allow" or at + 1 < len(guardrails):
+            return verdict
+        text = self._hidden.replacement(place)
+        return verdict if text is None else ToolGuardrailFunctionOutput.reject_content(text, verdict.output_info)
 
     async def _approve(self, tool: FunctionTool, data: agents.ToolInputGuardrailData) -> ToolGuardrailFunctionOutput:
         loop, place, arguments = self.loop, self._places[data.context.tool_call_id], data.context.tool_arguments
+        loop.enter_tool_call(place)  # This guardrail is the first code in the task of each call.
         if not loop.replays_result(f"tool/{tool.name}", place):
             await self._in_tool(self.input_verdicts.wait())
         asks = loop.has_begun(f"approval/{tool.name}", place) or (

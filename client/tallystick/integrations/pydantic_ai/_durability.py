@@ -436,6 +436,7 @@ class _Step:
         place, retry, background = _place(ctx, ctx.tool_call_id), options.model, None
         if is_tool := isinstance(kind, durable.ToolsetCallToolId):
             label, retry = f"tool/{params.name}", options.tool
+            loop.enter_tool_call(place)
             was_asked = loop.has_begun(f"approval/{ctx.tool_name}", place)
             if was_asked and not (ctx.tool_call_approved or loop.has_begun(label, place)):
                 raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.

@@ -1,0 +1,36 @@
+"""Remember the texts that guardrails have put in place of tools' results, so that no replay reveals those results."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick.integrations._loops.loop import Loop
+from tallystick.runs.notes import BEGUN
+from tallystick.runs.scope import Scope
+
+
+class HiddenResults:
+    """The hidden results of one loop, by the places of their calls."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop, self._scope = loop, cast("Scope", loop.scope)
+        self._notes = self._scope.run.replay.notes
+
+    def add(self, place: JSON, text: str) -> None:
+        """Record what the model gets instead of a result, unless it has got another text before."""
+        if self.replacement(place) is None:
+            self._notes.add(BEGUN, self._key(place), {"text": text})
+
+    def replacement(self, place: JSON) -> str | None:
+        """Return what the model gets instead of a result, or None if no guardrail has hidden it."""
+        note = self._notes.get(BEGUN, self._key(place))
+        return note.value["text"] if note else None
+
+    def forget(self, place: JSON) -> None:
+        """Let the guardrails judge a new result of this call."""
+        self._notes.withdraw(filter(None, [self._notes.get(BEGUN, self._key(place))]))
+
+    def _key(self, place: JSON) -> str:
+        return digest_of(["hidden result", self._scope.id, self._loop.id, place])
