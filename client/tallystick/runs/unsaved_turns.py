@@ -62,8 +62,8 @@ def turn_warnings(values: Iterable[Mapping[str, Any]]) -> list[str]:
         if "turn" in each:
             turns.setdefault((each["turn"], each["who"]), set()).add(each["tool"])
     return [
-        f"{who} stopped after it had asked for {', '.join(sorted(tools))}. Later turns won't know of that, "
-        "so a model may ask again. Give the effect a step with once_per, or retry the run if it has failed. A retry "
-        "repeats the calls that were unfinished. In a graph, it repeats their whole tasks"
+        f"{who} stopped after it had asked for {', '.join(sorted(tools))}. Such a call may have taken effect, "
+        "but no later turn gets its result, so a model may ask again. Give the effect a step with once_per, or retry "
+        "the run if it has failed. A retry repeats the calls that were unfinished, or in a graph their whole tasks"
         for (_, who), tools in turns.items()
     ]

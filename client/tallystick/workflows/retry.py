@@ -93,7 +93,8 @@ class Retry:
             )
         if self._replay.retries and not self._replay.has_made_call:
             logger.warning(
-                "the retry of run %s has made no call again, since its code has raised the error itself. To repeat a "
-                "failed call, raise your error `from` that call's error. Otherwise, change the code or start a new run",
+                "the retry of run %s has made no call again, since its error doesn't come from a failed call. If your "
+                "code replaces a call's error, raise the new one `from` it. Otherwise, change the code or start a new "
+                "run",
                 self._run_id,
             )

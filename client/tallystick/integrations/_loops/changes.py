@@ -71,8 +71,8 @@ class ToolCalls:
                 done = "begun a call of" if self._has(f"tool/{tool}", place) else "asked for approval to call"
                 raise Invalid(
                     f"agent {self._name!r} has {done} the tool {tool!r} in this run, but now lacks that tool or "
-                    "refuses the call. Bring back the tool and its parameters, and retry the run. If a function "
-                    "enables the tool, compute what it depends on in a step",
+                    "refuses the call. Bring back the tool with its parameters and hooks, and retry the run. If a "
+                    "function or hook decides about the call, compute what it depends on in a step",
                     metadata={"loop": self._name},
                 )
 

@@ -32,7 +32,8 @@ SKIPS_ANSWER: Final = "without having come to a question that a person has answe
 
 _CHANGED_TURN: Final = (
     "an agent's turn no longer ends as it did before, so the run may repeat that turn's work or use a "
-    "rejected reply. A deploy may have changed a limit, a guardrail or a validator, or parallel turns may share usage"
+    "rejected reply. A limit, guardrail or validator may have changed, or may read something outside a step. Parallel "
+    "turns that share their usage can cause this too"
 )
 _DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
 _AWAITS_OTHERS: Final = (WAIT_FOR, RESULT, RESULTS, "agent.run")
