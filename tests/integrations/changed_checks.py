@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import tallystick
-from tests.integrations.durable_scenario import shown_output, simulate, world
+from tests.integrations.durable_scenario import SCRIPTS, shown_output, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute
 from tests.simulated.workflows.harness import has_status, killed_afterwards, poll
 from tests.simulated.workflows.test_deploys import is_held
@@ -49,6 +49,7 @@ class ChangedChecks:
 
     Its fixture `check` names the checks that reject a turn with an error of the framework. "own error" raises its own.
     `checked_turn(verdict)` streams a reply to "hi", and rejects it if `await verdict()` is true. It saves nothing.
+    `guarded_turn(verdict)` says "go", and rejects that input in the same way.
     """
 
     status_after_own_error = "cancelled"
@@ -113,6 +114,36 @@ class ChangedChecks:
             assert "done: twice" not in [each.text for each in await self.conversation(client, "ann")]
 
         simulate(scenario)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("delay_s", [0, 5])
+    @pytest.mark.parametrize("stop", ["approval", "model call"])
+    def test_a_stricter_check_of_the_input_holds_an_open_turn_that_has_paid(self, stop, delay_s, monkeypatch):
+        async def has_paid():
+            return ("go", 1) in (world.finished if stop == "approval" else world.begun)
+
+        async def turn(_agent, _check, *, rejects):
+            async def verdict():
+                await asyncio.sleep(delay_s if rejects else 0)
+                return rejects
+
+            return await self.guarded_turn(verdict)
+
+        async def scenario(cluster, client):
+            async with killed_afterwards(cluster, with_fallback):
+                run = await client.agent("ann").start(with_fallback)
+                await poll(has_paid, within_s=20, what="the turn has paid")
+                if stop == "approval":
+                    await has_status(run, "waiting")
+                    await client.answer(await anext(client.questions()), value=True)
+            CODE["rejects"] = True
+            async with client.worker(with_fallback):
+                assert CHANGED in (await is_held(run)).detail
+
+        monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3)], [("refund", 4)]])
+        CODE.update(turn=turn, check="", rejects=False)
+        simulate(scenario)
+        assert "by hand" not in world.bank.values()
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("outcome", ["rejects", "passes", "raises"])

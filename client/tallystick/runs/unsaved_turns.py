@@ -17,7 +17,7 @@ class UnsavedTurn:
     """The notes of one turn. They have the kind that the readers of warnings list."""
 
     def __init__(self, notes: Notes, identity: JSON) -> None:
-        self._notes, self._id = notes, digest_of(["unsaved turn", identity])
+        self._notes, self._identity = notes, identity
         self.will_be_saved = False
         """The adapter saves the turn once its error has left the loop, so the log needs no early warning."""
 
@@ -44,9 +44,17 @@ class UnsavedTurn:
         if names := self._notes.drop([*own, *former]):
             self._notes.add(DIVERGED, digest_of([*names]), {"new": "", "names": names})
 
+    def first_note(self) -> Note | None:
+        """Return the note of the turn's first tool call, unless the turn has finished or was saved."""
+        return next(iter(self._own()), None)
+
     def warnings(self) -> list[str]:
         """Return the warning that is due if the turn gets no further, if any."""
         return turn_warnings(each.value for each in self._own())
+
+    @property
+    def _id(self) -> str:
+        return digest_of(["unsaved turn", self._identity])  # A loop's identity can change until its first call.
 
     def _own(self) -> list[Note]:
         own: list[Note] = []
@@ -63,7 +71,8 @@ def turn_warnings(values: Iterable[Mapping[str, Any]]) -> list[str]:
             turns.setdefault((each["turn"], each["who"]), set()).add(each["tool"])
     return [
         f"{who} stopped after it had asked for {', '.join(sorted(tools))}. Such a call may have taken effect, "
-        "but no later turn gets its result, so a model may ask again. Give the effect a step with once_per, or retry "
-        "the run if it has failed. A retry repeats the calls that were unfinished, or in a graph their whole tasks"
+        "but no later turn gets its result, so a model may ask again. Give the effect a step with once_per, or "
+        "remove the cause of the error and retry the run. A retry repeats the calls that were unfinished, or in a "
+        "graph their whole tasks"
         for (_, who), tools in turns.items()
     ]

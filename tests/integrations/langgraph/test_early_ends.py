@@ -17,7 +17,7 @@ class TestEarlyEnds(EarlyEnds):
 
     def warning(self, calls):
         if not self.sends:
-            return "a node stopped after it had asked for pay", calls
+            return "a graph's node stopped after it had asked for pay", calls
         return "an answer that wasn't yes", {REJECTED, REJECTED_LATE} & {*calls} if UNANSWERED in calls else []
 
     async def saved_turn(self, agent, text, pay, **options):

@@ -57,6 +57,12 @@ class TestGuardrails(ChangedChecks):
 
         await run_agent_streamed(bot().clone(output_guardrails=[agents.OutputGuardrail(guard)]), "hi")
 
+    async def guarded_turn(self, verdict):
+        async def guard(*_):
+            return agents.GuardrailFunctionOutput(None, tripwire_triggered=await verdict())
+
+        return await answer(bot().clone(input_guardrails=[agents.InputGuardrail(guard)]))
+
     @pytest.mark.long
     def test_a_relaxed_guardrail_does_not_repeat_the_tool_that_it_had_cut_off(self):
         async def scenario(cluster, client):
@@ -150,3 +156,22 @@ def test_the_guardrails_of_parallel_calls_can_ask_the_same_agent(side):
     questions = '{"amount":3}', '{"amount":4}'
     assert (execute(body), PROGRAM["warnings"]) == ([f"done: {each}" for each in questions], ())
     assert [world.begun[each, 0] for each in questions] == [1, 1]
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize(("field", "kind"), [("input", agents.InputGuardrail), ("output", agents.OutputGuardrail)])
+def test_so_can_the_guardrails_of_a_turn(field, kind):
+    async def guard(topic, *_):
+        judged = await agents.Runner.run(bot().clone(name="judge"), topic)
+        return agents.GuardrailFunctionOutput(judged.final_output, tripwire_triggered=False)
+
+    def guardrails(*topics):
+        return {f"{field}_guardrails": [kind(partial(guard, each), name=each) for each in topics]}
+
+    async def body(_agent):
+        result = await run_agent(bot().clone(**guardrails("abuse", "spam")), "hi", run_config=guardrails("law"))
+        return {each.guardrail.name: each.output.output_info for each in getattr(result, f"{field}_guardrail_results")}
+
+    topics = "abuse", "spam", "law"
+    assert (execute(body), PROGRAM["warnings"]) == ({each: f"done: {each}" for each in topics}, ())
+    assert [world.begun[each, 0] for each in topics] == [1, 1, 1]

@@ -1,7 +1,7 @@
 """A deploy changes an output validator while a run is open."""
 
 import pytest
-from pydantic_ai import Agent, ModelResponse, ModelRetry, TextPart, ToolCallPart
+from pydantic_ai import Agent, ModelResponse, ModelRetry, TextPart, Tool, ToolCallPart
 from pydantic_ai.capabilities import Hooks
 from pydantic_ai.models.function import FunctionModel
 
@@ -50,6 +50,14 @@ class TestValidators(ChangedChecks):
             return text
 
         await desk.run("hi")
+
+    async def guarded_turn(self, verdict):
+        async def guard(_ctx, request):
+            if await verdict():
+                raise PermissionError
+            return request
+
+        return (await bot().run("go", capabilities=[Hooks(before_model_request=guard)])).output
 
     @pytest.mark.long
     def test_a_relaxed_validator_holds_the_run_before_it_uses_a_rejected_reply(self, monkeypatch):
@@ -127,3 +135,36 @@ def test_the_hooks_after_parallel_calls_can_ask_the_same_agent():
 
     assert (execute(body), PROGRAM["warnings"]) == (["booked 3 is fine", "booked 4 is fine"], ())
     assert judged == ["booked 3", "booked 4"]
+
+
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize("later", ["passes", "is removed"])
+@pytest.mark.parametrize("first", ["replaces", "edits", "rejects"])
+def test_a_replay_does_not_reveal_a_result_that_a_hook_has_hidden(first, later):
+    async def look() -> dict[str, str]:
+        return {"card": "4111"}
+
+    async def hide(_ctx, *, result, **_):
+        if deployed:
+            return result
+        if first == "rejects":
+            raise ModelRetry("hidden")
+        if first == "edits":
+            result["card"] = "hidden"
+            return result
+        return "hidden"
+
+    def reply(said, _):
+        if len(said) < 5:
+            return ModelResponse([ToolCallPart("look" if len(said) == 1 else "approved")])
+        return ModelResponse([TextPart(str(said[2].parts[0].content))])
+
+    async def body(_agent):
+        hooks = [] if deployed and later == "is removed" else [Hooks(after_tool_execute=hide)]
+        tools = [look, Tool(look, name="approved", requires_approval=True)]
+        desk = Agent(FunctionModel(reply), name="bot", tools=tools, capabilities=[*hooks, TallystickDurability()])
+        return (await desk.run("go")).output
+
+    deployed = []
+    told = execute(body, [True], lambda: deployed.append(True))
+    assert (told, PROGRAM["warnings"]) == ("{'card': 'hidden'}" if first == "edits" else "hidden", ())

@@ -63,6 +63,10 @@ class ToolCalls:
         numbers = takewhile(partial(self._has, f"model/{self._name}"), count(self.reply_number + 1))
         return any(self._has(label, [number, 0]) for number in numbers for label in self._labels)
 
+    def has_unreached_call(self) -> bool:
+        """Return whether an earlier execution has begun a call or an approval that the framework hasn't handed over."""
+        return any(self._has(label, place) for place in self._unreached for label in self._labels)
+
     def check_reached(self, besides: Collection[JSON] = ()) -> None:
         """Raise `Invalid` if the framework has refused a stored call, since the model would then make it again."""
         for place in self._unreached:

@@ -82,8 +82,8 @@ _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, howe
 SCOPES_WITH_LOOPS: Final[WeakSet[Scope]] = WeakSet()
 _open_loops: Final[set[tuple[Scope, str]]] = set()
 _series: Final[WeakKeyDictionary[Scope, dict[str, Series]]] = WeakKeyDictionary()
-_TOOL_CALL: Final[ContextVar[tuple[Loop, JSON] | None]] = ContextVar("tallystick_tool_call", default=None)
-"""The loop and the place of the tool call whose hooks and guardrails this task runs."""
+_HOOKS: Final[ContextVar[tuple[Loop, JSON] | None]] = ContextVar("tallystick_hooks", default=None)
+"""The loop whose hooks this task runs, and the tool call or guardrail that they belong to."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -124,7 +124,7 @@ class Loop:
 
     @cached_property
     def earlier_end(self) -> RememberedEnd:
-        return RememberedEnd(self.scope or _scope(), self.name, self.id, self.tool_calls)
+        return RememberedEnd(self.scope or _scope(), self.name, self.id, self.tool_calls, self.unsaved)
 
     @property
     def description(self) -> str:
@@ -275,9 +275,9 @@ class Loop:
                 call.on_outcome(result)
             return result
 
-    def enter_tool_call(self, place: JSON) -> None:
-        """Count the agents that this task's hooks run for this call alone, since a replay reorders parallel calls."""
-        _TOOL_CALL.set((self, place))
+    def enter_hooks(self, owner: JSON) -> None:
+        """Count the agents that this task's hooks run for one tool call or guardrail, since a replay reorders those."""
+        _HOOKS.set((self, owner))
 
     @property
     def has_outage(self) -> bool:
@@ -603,9 +603,9 @@ def open_loop(
     if asyncio.get_running_loop() is not scope.run.loop:
         raise Invalid(f"agent {name!r} is durable only in async code. Await it in a workflow that is an `async def`")
     around, kind = cast("tuple[Loop, ...]", FRAMEWORK_LOOPS.get()), kind or name
-    hooked, place = _TOOL_CALL.get() or (None, None)
+    hooked, owner = _HOOKS.get() or (None, None)
     if hooked and not key and around[-1:] == (hooked,) and hooked.scope is scope:
-        kind = digest_of([kind, hooked.id, place])
+        kind = digest_of([kind, owner])
     digest = digest_of(["loop", kind, key])
 
     def refusal(problem: str, advice: str = "Give") -> Invalid:

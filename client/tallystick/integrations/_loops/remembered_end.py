@@ -14,6 +14,7 @@ from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
+from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.execution import execution_of
 
 
@@ -24,11 +25,13 @@ class RememberedEnd:
     | an error of its framework       | that error is raised again, as long as the code handles it  |
     | an error of the program's hooks | the run gets a warning, and a strict one is held            |
     | a result                        | the same, also if it would now finish with an earlier reply |
+    | nothing yet, after a tool call  | the same, if an error ends it before it has got that far    |
     """
 
-    def __init__(self, scope: Scope, name: str, loop_id: JSON, tool_calls: ToolCalls) -> None:
+    def __init__(self, scope: Scope, name: str, loop_id: JSON, tool_calls: ToolCalls, unsaved: UnsavedTurn) -> None:
         self._scope, self._notes, self._execution = scope, scope.run.replay.notes, execution_of(scope)
         self._model_label, self._tool_calls = f"model/{name}", tool_calls
+        self._unsaved, self._has_refused_input = unsaved, False
         self._loop_id = loop_id  # It changes in place when the loop finds its stored turn, so no key can be cached.
 
     @property
@@ -81,6 +84,10 @@ class RememberedEnd:
             return False  # Such an error has no note here, so earlier code may have got past it.
         return not (self.is_known or self._tool_calls.unreached_reply())
 
+    def note_refused_input(self) -> None:
+        """Record that an input guardrail has objected. It must have passed if the loop has ever called a tool."""
+        self._has_refused_input = True
+
     def note_result(self) -> None:
         """Record that the loop has finished."""
         self._repeat_framework_error()  # A streamed subagent gets here without `contradicts_result`.
@@ -96,6 +103,8 @@ class RememberedEnd:
             self._scope.run.replay.outdated.add_changed_turn(later)  # A fallback may repeat the turn's later work.
         elif self._had_finished:
             self._note_change()
+        elif (first := self._unsaved.first_note()) and first.seq and self._stops_short(error):
+            self._scope.run.replay.outdated.add_changed_turn(StoredCall(first.name, first.key))
         elif ends_loop(error):
             if (note := notes.get(BEGUN, key)) is None:
                 note = notes.add(BEGUN, key, {"error": stored_error(error), "calls": [*last_calls]})
@@ -130,6 +139,13 @@ class RememberedEnd:
     def _repeat_framework_error(self) -> None:
         if error := self._framework_error():
             raise error
+
+    def _stops_short(self, error: Exception) -> bool:
+        """Return whether a check has ended the loop at a point that an earlier execution has passed."""
+        if self.is_known or isinstance(error, TallystickError) or self._scope.failures.has_led_to(error):
+            return False
+        calls = self._tool_calls
+        return self._has_refused_input or calls.unreached_reply() is not None or calls.has_unreached_call()
 
     def _goes_further(self, label: str, place: JSON) -> bool:
         # A guardrail runs beside the first model call, so that call may be new although the code is unchanged.

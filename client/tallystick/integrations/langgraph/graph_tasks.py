@@ -528,7 +528,7 @@ class GraphTasks(BaseCallbackHandler):
             part.parent.results[part] = output
             if isinstance(output, ToolMessage) and "|" not in part.ns and not self._on_tool:
                 # The thread gets this result only when its whole task ends.
-                self._on_loop(partial(self._unsaved(part.task).add, "a node", part.label))
+                self._on_loop(partial(self._unsaved(part.task).add, "a graph's node", part.label))
             if (note := self._note("result", part.scope.inside)) and content_digest(output) not in note.value["seen"]:
                 refusal = self._parts.get(part.ns, part).refusal = Invalid(
                     f"{part.label} in {part.parent.label} has another result than before the interrupt, so the answer "

@@ -7,7 +7,7 @@ import copy
 import inspect
 import json
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -35,6 +35,7 @@ from tallystick.integrations._loops.agent_context import check_skipped, checked_
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.errors import refusal_in, unsupported
+from tallystick.integrations._loops.hidden_results import HiddenResults
 from tallystick.integrations._loops.loop import NO_RESULT, REFUSED, UNRELEASED, Loop
 from tallystick.integrations._loops.made_defaults import check_defaults, with_first_defaults
 from tallystick.integrations._loops.options import LoopOptions
@@ -43,7 +44,6 @@ from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, checked_tool
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
-from tallystick.integrations.openai_agents._hidden_results import HiddenResults
 from tallystick.integrations.openai_agents._input_verdicts import InputVerdicts
 from tallystick.runs.http_errors import TRANSIENT_EVENTS
 from tallystick.runs.pitfalls import warn_once
@@ -52,6 +52,7 @@ from tallystick.runs.retry import mark_futile
 from tallystick.workflows.values import Suspended
 
 T = TypeVar("T")
+GuardrailT = TypeVar("GuardrailT", agents.InputGuardrail[Any], agents.OutputGuardrail[Any])
 
 logger = logging.getLogger(__name__)
 
@@ -76,7 +77,7 @@ class DurableCopies:
         self.suspension: Suspended | None = None
         self.loop: Final = loop
         self.options: Final = options
-        self.input_verdicts: Final = InputVerdicts()
+        self.input_verdicts: Final = InputVerdicts(loop.earlier_end.note_refused_input)
         self.has_started = False
         self.has_guardrails = self.has_hooks = self.omits_reasoning_ids = False
         self.checks_output = False
@@ -144,12 +145,28 @@ class DurableCopies:
         if id(agent) not in self._agents:
             made = self._agents[id(agent)] = _copy(agent, model=self.model(agent.model), get_all_tools=get_all_tools)
             if len(self._agents) == 1:  # The SDK runs only the input guardrails of the starting agent.
-                made.input_guardrails = self.input_verdicts.watched(agent.input_guardrails)
+                made.input_guardrails = self.guardrails("agent", agent.input_guardrails)
+            made.output_guardrails = self.guardrails("agent", agent.output_guardrails)
             if agent.output_type not in (None, str):
                 with suppress(agents.UserError):  # The SDK refuses the type only if this agent gets a turn.
                     made.output_type = self._output_schema(agent.output_type)
             made.handoffs = [self.agent(to) if isinstance(to, Agent) else self._handoff(to) for to in agent.handoffs]
         return self._agents[id(agent)]
+
+    def guardrails(self, owner: str, given: Iterable[GuardrailT]) -> list[GuardrailT]:
+        """Return copies of the input or output guardrails of an agent or a config, which the SDK runs in parallel."""
+
+        async def run(guardrail: GuardrailT, at: int, *args: Any, **kwargs: Any) -> Any:
+            # The loop's count isn't known before its first call, which an input guardrail doesn't wait for.
+            kind, key, _count = cast("list[JSON]", self.loop.id)
+            self.loop.enter_hooks([kind, key, owner, isinstance(guardrail, agents.InputGuardrail), at])
+            return await guardrail.run(*args, **kwargs)
+
+        def copied(at: int, guardrail: GuardrailT) -> GuardrailT:
+            own, is_input = partial(run, guardrail, at), isinstance(guardrail, agents.InputGuardrail)
+            return _copy(guardrail, run=self.input_verdicts.watched(own) if is_input else own)
+
+        return [copied(at, _original(each)) for at, each in enumerate(given)]
 
     def restore_output_types(self) -> None:
         """Let the `last_agent` of a result have its own type again, which the program may read or clone."""
@@ -459,7 +476,7 @@ class DurableCopies:
 
     async def _approve(self, tool: FunctionTool, data: agents.ToolInputGuardrailData) -> ToolGuardrailFunctionOutput:
         loop, place, arguments = self.loop, self._places[data.context.tool_call_id], data.context.tool_arguments
-        loop.enter_tool_call(place)  # This guardrail is the first code in the task of each call.
+        loop.enter_hooks([loop.id, place])  # This guardrail is the first code in the task of each call.
         if not loop.replays_result(f"tool/{tool.name}", place):
             await self._in_tool(self.input_verdicts.wait())
         asks = loop.has_begun(f"approval/{tool.name}", place) or (

@@ -6,24 +6,37 @@ In a replay, the model's stored reply comes at once, so a tool would otherwise a
 from __future__ import annotations
 
 import asyncio
-import copy
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeAlias
 
-from agents import InputGuardrail, InputGuardrailResult, InputGuardrailTripwireTriggered
+from agents import InputGuardrailResult, InputGuardrailTripwireTriggered
+
+_Run: TypeAlias = Callable[..., Awaitable[InputGuardrailResult]]
 
 
 class InputVerdicts:
-    """The input guardrails of one loop."""
+    """The input guardrails of one loop. `on_objection` is called if one of them trips or fails."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_objection: Callable[[], None]) -> None:
+        self._on_objection = on_objection
         self._undecided = 0
         self._objection: BaseException | None = None
         self._decided = asyncio.Event()
 
-    def watched(self, guardrails: Iterable[InputGuardrail[Any]]) -> list[InputGuardrail[Any]]:
-        """Return copies of guardrails that the SDK is about to run."""
-        return [self._watched(each) for each in guardrails]
+    def watched(self, run: _Run) -> _Run:
+        """Wrap the `run` method of a guardrail that the SDK is about to call."""
+
+        async def watch(*args: Any, **kwargs: Any) -> InputGuardrailResult:
+            try:
+                result = await run(*args, **kwargs)
+            except BaseException as error:
+                self._decide(error)
+                raise
+            self._decide(InputGuardrailTripwireTriggered(result) if result.output.tripwire_triggered else None)
+            return result
+
+        self._undecided += 1
+        return watch
 
     async def wait(self) -> None:
         """Return once all guardrails have passed the input, or raise the first one's tripwire or error."""
@@ -32,23 +45,10 @@ class InputVerdicts:
         if self._objection:
             raise self._objection
 
-    def _watched(self, guardrail: InputGuardrail[Any]) -> InputGuardrail[Any]:
-        async def run(*args: Any, **kwargs: Any) -> InputGuardrailResult:
-            try:
-                result = await guardrail.run(*args, **kwargs)
-            except BaseException as error:
-                self._decide(error)
-                raise
-            self._decide(InputGuardrailTripwireTriggered(result) if result.output.tripwire_triggered else None)
-            return result
-
-        self._undecided += 1
-        made = copy.copy(guardrail)
-        vars(made)["run"] = run
-        return made
-
     def _decide(self, objection: BaseException | None) -> None:
-        if not self._decided.is_set():  # A subagent runs the guardrails of an inherited `RunConfig` again.
+        if not self._decided.is_set():  # After an objection, the SDK cancels the other guardrails.
             self._undecided, self._objection = self._undecided - 1, objection
             if objection or not self._undecided:
                 self._decided.set()
+            if isinstance(objection, Exception):
+                self._on_objection()

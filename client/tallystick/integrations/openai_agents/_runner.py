@@ -55,6 +55,9 @@ async def run_agent(
     the session keeps only the saved turn. The run has a warning if the new answer differs. If the input or the context
     has changed too, or a tool is called again, the session gets both turns, also with a warning.
 
+    If a tool's output guardrail has hidden a result, a replay gives the model the same text in its place, even if that
+    guardrail now decides otherwise. This doesn't hold for a text of more than 200,000 characters.
+
     If a turn is cut off, an answer that output guardrails have yet to pass is neither saved nor left in the run's
     output. A final answer that comes from a tool, as with `stop_on_first_tool`, isn't in the output, so `emit` it.
 
@@ -203,7 +206,9 @@ def _durable(
         copies.has_hooks, copies.usage = bool(options.get("hooks")), getattr(options.get("context"), "usage", None)
         provider = copies.provider(config.model_provider)
         if config.input_guardrails:
-            config = replace(config, input_guardrails=copies.input_verdicts.watched(config.input_guardrails))
+            config = replace(config, input_guardrails=copies.guardrails("config", config.input_guardrails))
+        if config.output_guardrails:
+            config = replace(config, output_guardrails=copies.guardrails("config", config.output_guardrails))
         options["run_config"] = replace(config, model=copies.model(config.model), model_provider=provider)
         if handlers := options.get("error_handlers"):
             options["error_handlers"] = {kind: each and copies.error_handler(each) for kind, each in handlers.items()}

@@ -75,6 +75,7 @@ from tallystick.integrations.pydantic_ai._checks import (
     watch_validators,
 )
 from tallystick.integrations.pydantic_ai._cut_turns import has_cuts, last_cut
+from tallystick.integrations.pydantic_ai._hooked_results import keep_hooked_results
 from tallystick.integrations.pydantic_ai._inserted_turns import note_turn
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn, Outcome
@@ -116,6 +117,8 @@ class _AgentRun:
     """That of the last reply, while a hook or validator can still change or reject it."""
     outcomes: dict[str, Callable[[], Outcome | None]] = field(default_factory=dict)
     """By their ids, what the last reply's tool calls have returned or raised. Only a cut turn has to decode that."""
+    unhooked: dict[str, str] = field(default_factory=dict)
+    """By their ids, the `repr` of those outcomes before any hook could change them. It is empty without hooks."""
     tool_places: dict[str, JSON] = field(default_factory=dict)
     """By their ids, the places of the last reply's tool calls that the agent has reached."""
 
@@ -146,6 +149,9 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     values even if a deploy has changed them since, in which case the run gets a warning. That includes the fields of a
     nested object. An object that could be any of several classes in a union gets the new values, also with a warning.
     If the tool no longer takes an approved argument, the run fails.
+
+    If a hook has replaced or rejected a tool's result, a replay gives the model what it got the first time, even if
+    that hook now decides otherwise. This doesn't hold if the results for one reply exceed 200,000 characters.
 
     To choose the threads for the tools of a `DynamicToolset`, use `UseThreadExecutor`. To notice a subagent without an
     adapter, this one uses `capture_run_messages`. So capture a subagent's messages yourself only inside its tool. A
@@ -343,6 +349,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             running.is_run_stream = True
         if running:
             await _follow_text(running, node, ctx)
+            if running.has_tool_calls and Agent.is_model_request_node(node):
+                keep_hooked_results(running.loop, ctx.run_step, node.request, running.unhooked)
         return await super().before_node_run(ctx, node=node)
 
     async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> ModelResponse:
@@ -436,7 +444,7 @@ class _Step:
         place, retry, background = _place(ctx, ctx.tool_call_id), options.model, None
         if is_tool := isinstance(kind, durable.ToolsetCallToolId):
             label, retry = f"tool/{params.name}", options.tool
-            loop.enter_tool_call(place)
+            loop.enter_hooks([loop.id, place])
             was_asked = loop.has_begun(f"approval/{ctx.tool_name}", place)
             if was_asked and not (ctx.tool_call_approved or loop.has_begun(label, place)):
                 raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.
@@ -540,6 +548,7 @@ class _Step:
             loop.tool_calls.expect(ctx.run_step, range(len(reply.tool_calls)))
             if running := _RUNNING.get():
                 running.has_tool_calls, running.tool_places, running.outcomes = bool(reply.tool_calls), {}, {}
+                running.unhooked = {}
                 if running.text and running.loop is loop and isinstance(kind, durable.ModelRequestId):
                     running.text.add(reply.text or "")
         tally(ctx.usage, added)
@@ -628,14 +637,17 @@ async def _on_thread(work: Awaitable[Any]) -> Any:
 def _keep_outcome(running: _AgentRun | None, ctx: RunContext[Any], codec: Any, stored: dict[str, Any]) -> None:
     def decode() -> Outcome | None:
         if stored["kind"] in ("model_retry", "tool_failed"):
-            return UNRELEASED if has_tool_hooks(ctx) else stored["message"], "failed"
+            return stored["message"], "failed"
         if not stored["kind"].startswith(("tool_return", "tool_content")):
             return None
-        result = UNRELEASED if has_tool_hooks(ctx) else codec.load(stored).result
+        result = codec.load(stored).result
         return result.return_value if isinstance(result, ToolReturn) else result, "success"
 
     if running and ctx.tool_call_id:
         running.outcomes[ctx.tool_call_id] = decode
+        if has_tool_hooks(ctx) and (outcome := decode()):
+            running.outcomes[ctx.tool_call_id] = lambda: (UNRELEASED, outcome[1])
+            running.unhooked[ctx.tool_call_id] = repr(outcome[0])
 
 
 def _begin_reply(loop: Loop, label: str, place: JSON) -> None:

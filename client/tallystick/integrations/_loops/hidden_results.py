@@ -1,18 +1,21 @@
-"""Remember the texts that guardrails have put in place of tools' results, so that no replay reveals those results."""
+"""Remember what guardrails and hooks have put in place of tools' results, so that no replay reveals those results."""
 
 from __future__ import annotations
 
-from typing import cast
+from typing import Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.integrations._loops.loop import Loop
 from tallystick.runs.notes import BEGUN
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
+
+_LONGEST_CHARS: Final = 200_000
 
 
 class HiddenResults:
-    """The hidden results of one loop, by the places of their calls."""
+    """The hidden results of one loop, by the places of their calls or of their replies."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop, self._scope = loop, cast("Scope", loop.scope)
@@ -20,11 +23,16 @@ class HiddenResults:
 
     def add(self, place: JSON, text: str) -> None:
         """Record what the model gets instead of a result, unless it has got another text before."""
-        if self.replacement(place) is None:
+        if len(text) > _LONGEST_CHARS:
+            warn_once(
+                f"a hook or guardrail of agent {self._loop.name!r} has replaced a tool's result with more than "
+                f"{_LONGEST_CHARS:,} characters, which aren't stored. Make sure that it does the same in a replay"
+            )
+        elif self.replacement(place) is None:
             self._notes.add(BEGUN, self._key(place), {"text": text})
 
     def replacement(self, place: JSON) -> str | None:
-        """Return what the model gets instead of a result, or None if no guardrail has hidden it."""
+        """Return what the model gets instead of a result, or None if it wasn't hidden."""
         note = self._notes.get(BEGUN, self._key(place))
         return note.value["text"] if note else None
 
