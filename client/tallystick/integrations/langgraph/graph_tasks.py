@@ -159,6 +159,10 @@ class Part:
             calls, part = calls + len(part.inner), part.parent
         return calls == 1 and self.scope.may_suspend
 
+    def has_reply(self) -> bool:
+        """Return whether it has got a model's reply outside its steps, which another attempt may get differently."""
+        return any(each.label == "model" for each in [*self.results])
+
     def subgraphs(self) -> list[str]:
         """Return the `ns` of each subgraph around it."""
         own = [] if self.request or self.is_function or "|" not in self.ns else [self.ns.rpartition("|")[0]]
@@ -297,6 +301,13 @@ class GraphTasks(BaseCallbackHandler):
             self._parts[run_id].check_waiting()
             self._subgraphs[run_id] = ns
         self._check_order(task, start := Start(digest_of(["subgraph", task.ns]), ns, content_digest(given)))
+        if found and self._order.has_changed(start) and self._execution.is_strict and task.has_reply():
+            task.refusal = Invalid(
+                f"{task.label} has called its model again and gives a subgraph another input than before, but would "
+                "get the result for the earlier one. Call that subgraph in a later node or in after_model middleware, "
+                f"and {SEND_AGAIN}"
+            )
+            raise task.refusal
         self._note_starts(start)
         if found and due_nodes(found):  # LangGraph changes the checkpoint in place.
             self._due[ns] = found._replace(checkpoint=copy_checkpoint(found.checkpoint)), task
@@ -362,7 +373,10 @@ class GraphTasks(BaseCallbackHandler):
         if task.refusal:
             raise task.refusal
         if self._order.has_changed(start):
-            warn_once(f"{task.label} gives a subgraph or @task another input than before, but may get the old result")
+            self._run.warn(
+                f"{task.label} gives a subgraph or @task another input than before, but may get the old result. "
+                "Compute that input in a step or in an earlier node"
+            )
 
     def _check_call(self, part: Part, action: Action) -> None:
         """Stop a part before it acts without an answer, or repeats an effect with another key."""
@@ -451,6 +465,8 @@ class GraphTasks(BaseCallbackHandler):
         identity = id_ if id_ and id_ not in task.asked_for else event.get("inputs") or input_str
         part = self._begin_call(run_id, event, f"tool/{serialized.get('name')}", identity, self._options.tool)
         part.is_silent = True
+        if not part.is_in_step:
+            self._on_loop(partial(self._add, "tool", task.task, label=part.label))
         self._on_loop(partial(self._note_tool, task, part.label))
 
     def _note_tool(self, task: Part, label: str) -> None:
@@ -462,6 +478,19 @@ class GraphTasks(BaseCallbackHandler):
         else:
             return
         write_notes_soon(self._root.scope)
+
+    def _check_dropped_tool(self, task: Part) -> None:
+        """Warn if a task finishes without the tool that an earlier attempt has begun, as when a guard refuses it."""
+        if (note := self._note("tool", task.scope.inside)) is None:
+            return
+        if not task.has_tools:
+            self._run.replay.notes.warn(
+                f"{task.label} had begun {note.value['label']}, but has now finished without calling it, so the model "
+                "may be told of a refusal although that call has taken effect. Check its effect. If middleware "
+                "decides about the call, compute what it depends on in a step"
+            )
+        if not note.was_sent:  # A finished task doesn't run again, so this saves a write.
+            self._run.replay.notes.drop([note])
 
     def _outermost(self, task: Part) -> Part:
         return self._parts.get(task.ns.partition("|")[0], task)
@@ -742,6 +771,7 @@ class GraphTasks(BaseCallbackHandler):
                 for ns in sorted(part.failed_subgraphs):
                     self._unsaved(self._outermost(part).task).abandon(ns)
                 self._unsaved(scope.inside).withdraw()
+                self._check_dropped_tool(part)
             # A thread reports the end of its call, except for a model's stream that nobody reads any longer.
             may_continue = is_cancel and not (is_abandoned and part.label == "model")
             if self.permits and not (may_continue and self.permits.is_held_by_thread(run_id)):
