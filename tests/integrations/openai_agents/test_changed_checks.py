@@ -10,12 +10,13 @@ from agents.testing import ScriptedModel
 from openai.types.responses.response_output_item import McpApprovalRequest
 
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent, run_agent_streamed
-from tests.integrations.changed_checks import ChangedChecks, with_fallback
+from tests.integrations.changed_checks import CODE, ChangedChecks, with_fallback
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.openai_agents import test_durable
 from tests.integrations.openai_agents.test_durable import answer, bot
-from tests.simulated.workflows.harness import poll
+from tests.simulated.workflows.harness import has_status, poll
+from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 
@@ -175,3 +176,36 @@ def test_so_can_the_guardrails_of_a_turn(field, kind):
     topics = "abuse", "spam", "law"
     assert (execute(body), PROGRAM["warnings"]) == ({each: f"done: {each}" for each in topics}, ())
     assert [world.begun[each, 0] for each in topics] == [1, 1, 1]
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("decision", ["repeat", "rollback"])
+@pytest.mark.parametrize("verdict", ["raise_exception", "reject_content"])
+def test_a_guardrail_that_refuses_an_unfinished_call_holds_the_run(verdict, decision, monkeypatch):
+    async def turn(_agent, _check, *, rejects):
+        verdicts = agents.ToolGuardrailFunctionOutput
+        given = getattr(verdicts, verdict)("no") if rejects else verdicts.allow()
+        desk = bot()
+        desk.tools[0].tool_input_guardrails = [agents.ToolInputGuardrail(lambda _: given)]
+        return await answer(desk)
+
+    async def scenario(_cluster, client):
+        world.question_id = "pay"
+        async with client.worker(with_fallback):
+            await has_status(run := await client.agent("ann").start(with_fallback), "waiting")
+            CODE["rejects"] = True
+            await client.answer(await anext(client.questions()), value=True)
+            assert "now refuses a call of 'pay'" in (await is_held(run)).detail
+            assert world.bank == {}
+            if decision == "repeat":
+                await run.resolve("repeat")
+            else:
+                CODE["rejects"] = False
+            await client.agent("ann").send("go on")
+            return await run.result(timeout_s=300), len((await run.info()).warnings)
+
+    monkeypatch.setattr("tallystick.workflows.hold.HOLD_S", 100)
+    monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3)]])
+    CODE.update(turn=turn, check="", rejects=False)
+    assert simulate(scenario) == ("done: go", 1)
+    assert list(world.bank.values()) == [3]

@@ -168,3 +168,24 @@ def test_a_replay_does_not_reveal_a_result_that_a_hook_has_hidden(first, later):
     deployed = []
     told = execute(body, [True], lambda: deployed.append(True))
     assert (told, PROGRAM["warnings"]) == ("{'card': 'hidden'}" if first == "edits" else "hidden", ())
+
+
+def test_a_retry_asks_the_agent_of_a_validator_about_its_new_reply():
+    def judge(said, _):
+        return ModelResponse([TextPart(f"judged {said[0].parts[0].content}")])
+
+    async def body(_agent):
+        durable = {"capabilities": [TallystickDurability()]}
+        desk = Agent(FunctionModel(lambda *_: ModelResponse([TextPart(next(replies))])), name="bot", **durable)
+
+        @desk.output_validator
+        async def validate(text: str) -> str:
+            verdict = await Agent(FunctionModel(judge), name="judge", **durable).run(text)
+            if text == "first":
+                raise ModelRetry("no")
+            return verdict.output
+
+        return (await desk.run("go", retries={"output": 0})).output
+
+    replies = iter(["first", "second"])
+    assert (execute(body, retries=1), PROGRAM["warnings"]) == ("judged second", ())

@@ -275,6 +275,11 @@ class Loop:
                 call.on_outcome(result)
             return result
 
+    @property
+    def last_reply(self) -> str:
+        """The name of the last model call. A reply that a retry has replaced has another one."""
+        return self._replies[-1] if self._replies else ""
+
     def enter_hooks(self, owner: JSON) -> None:
         """Count the agents that this task's hooks run for one tool call or guardrail, since a replay reorders those."""
         _HOOKS.set((self, owner))
@@ -304,19 +309,19 @@ class Loop:
             first_error = error
         else:
             if self.earlier_end.contradicts_result() or self.has_begun(f"agent/{self.name}/finish", None):
-                await self._call_at_end("finish", is_effect=True)  # A strict run is held before the turn is saved.
+                await self._call_nothing("finish", is_effect=True)  # A strict run is held before the turn is saved.
             return result
-        await self._call_at_end("end")  # Within the handler, the run would be held for a new error.
+        await self._call_nothing("end")  # Within the handler, the run would be held for a new error.
         raise first_error
 
     async def before_return(self) -> None:
         """Give a replay the run's cancel within a turn that hadn't ended. Its next call may be that of a `finally`."""
         if self.earlier_end.is_cancel_due(None) and not self._has_kept_calls():
-            await self._call_at_end("end")
+            await self._call_nothing("end")
 
-    async def _call_at_end(self, name: str, *, is_effect: bool = False) -> None:
+    async def _call_nothing(self, name: str, place: JSON = None, *, is_effect: bool = False) -> None:
         """Make a step that does nothing, since only a new call can get a replay's cancel or be held."""
-        await self.call(f"agent/{self.name}/{name}", None, partial(asyncio.sleep, 0), ONE_ATTEMPT, is_effect=is_effect)
+        await self.call(f"agent/{self.name}/{name}", place, partial(asyncio.sleep, 0), ONE_ATTEMPT, is_effect=is_effect)
 
     def _has_kept_calls(self) -> bool:
         notes = (self.scope or _scope()).run.replay.notes
@@ -362,6 +367,18 @@ class Loop:
     def has_begun(self, label: str, place: JSON) -> bool:
         """Return whether an earlier execution has stored this call, with or without its result."""
         return self._stored(label, place) is not None
+
+    async def readmit(self, tool: str, place: JSON, *, is_refused: bool) -> None:
+        """Take a guardrail's new verdict on a tool call that has begun. Hold a strict run before it overrules a no."""
+        begun = self._stored(label := f"tool/{tool}", place)
+        if is_overruled := is_refused and not self._replays_outcome(label, place):
+            problem = (
+                f"a guardrail of agent {self.name!r} now refuses a call of {tool!r} that had begun. Since its effect "
+                "may have happened, the call is made again with the same key if the run continues"
+            )
+            _scope().run.replay.outdated.add_changed_turn(cast("StoredCall", begun), problem)
+        if is_overruled or self.has_begun(f"agent/{self.name}/readmit", place):
+            await self._call_nothing("readmit", place, is_effect=True)
 
     def has_own_tool_calls(self) -> bool:
         """Return whether the loop has called a tool, apart from the stored calls that a person has let it keep."""

@@ -451,6 +451,7 @@ class DurableCopies:
         """A guardrail can't undo a call that it has admitted before. It still runs, since its own calls are counted."""
         verdict = await self._in_tool(guardrail.run(data))
         if self.loop.has_begun(f"tool/{tool.name}", place := self._places[data.context.tool_call_id]):
+            await self._in_tool(self.loop.readmit(tool.name, place, is_refused=verdict.behavior["type"] != "allow"))
             return ToolGuardrailFunctionOutput.allow(verdict.output_info)
         if verdict.behavior["type"] == "reject_content":
             self._keep_call(place, data.context.tool_call)
@@ -476,7 +477,7 @@ class DurableCopies:
 
     async def _approve(self, tool: FunctionTool, data: agents.ToolInputGuardrailData) -> ToolGuardrailFunctionOutput:
         loop, place, arguments = self.loop, self._places[data.context.tool_call_id], data.context.tool_arguments
-        loop.enter_hooks([loop.id, place])  # This guardrail is the first code in the task of each call.
+        loop.enter_hooks([loop.last_reply, place])  # This guardrail is the first code in the task of each call.
         if not loop.replays_result(f"tool/{tool.name}", place):
             await self._in_tool(self.input_verdicts.wait())
         asks = loop.has_begun(f"approval/{tool.name}", place) or (

@@ -56,7 +56,9 @@ async def run_agent(
     has changed too, or a tool is called again, the session gets both turns, also with a warning.
 
     If a tool's output guardrail has hidden a result, a replay gives the model the same text in its place, even if that
-    guardrail now decides otherwise. This doesn't hold for a text of more than 200,000 characters.
+    guardrail now decides otherwise. This doesn't hold for a text of more than 200,000 characters. If a tool's input
+    guardrail refuses a call that had begun but hasn't finished, a strict run is held. Other runs get a warning and make
+    that call again, since its effect may already have happened.
 
     If a turn is cut off, an answer that output guardrails have yet to pass is neither saved nor left in the run's
     output. A final answer that comes from a tool, as with `stop_on_first_tool`, isn't in the output, so `emit` it.

@@ -152,6 +152,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
 
     If a hook has replaced or rejected a tool's result, a replay gives the model what it got the first time, even if
     that hook now decides otherwise. This doesn't hold if the results for one reply exceed 200,000 characters.
+    A tool's `args_validator` is stored like a step, so no replay or retry asks it again about a call that has passed.
 
     To choose the threads for the tools of a `DynamicToolset`, use `UseThreadExecutor`. To notice a subagent without an
     adapter, this one uses `capture_run_messages`. So capture a subagent's messages yourself only inside its tool. A
@@ -376,6 +377,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
 
     async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:
         calls = len(scope.asked) if (scope := CURRENT.get()) else 0
+        if (running := _RUNNING.get()) and not ctx.partial_output:  # A retry must judge the reply that it replaces.
+            running.loop.enter_hooks([running.loop.last_reply, ctx.tool_call_id])
         result = await handler(output)
         if scope and output_context.has_function and len(scope.asked) == calls and not ctx.partial_output:
             warn_once(f"a replay repeats the output function of agent {self.name!r}. Put any effect of it into a step")
@@ -444,7 +447,7 @@ class _Step:
         place, retry, background = _place(ctx, ctx.tool_call_id), options.model, None
         if is_tool := isinstance(kind, durable.ToolsetCallToolId):
             label, retry = f"tool/{params.name}", options.tool
-            loop.enter_hooks([loop.id, place])
+            loop.enter_hooks([loop.last_reply, place])
             was_asked = loop.has_begun(f"approval/{ctx.tool_name}", place)
             if was_asked and not (ctx.tool_call_approved or loop.has_begun(label, place)):
                 raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.

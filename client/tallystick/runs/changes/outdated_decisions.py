@@ -60,7 +60,7 @@ class OutdatedDecisions:
         """By the id of a scope, how many results its code had got before its last answered question."""
         self._unapproved = ""
         """The label of a step that a retry has made up for, if the last answer is older than its result."""
-        self._changed_turns: list[StoredCall] = []
+        self._changed_turns: dict[StoredCall, str] = {}
         self._checked: dict[str, tuple[int, ...]] = {}
         self._skips_nothing: set[tuple[str, int]] = set()
         """Both say in which states a kind of effect has passed a check, so a long loop doesn't repeat the search."""
@@ -92,15 +92,15 @@ class OutdatedDecisions:
         """Record that a question has ended with a no, a stored text or a timeout. Even these can allow an effect."""
         self._asked_seqs.add(asked_seq)
 
-    def add_changed_turn(self, earlier: StoredCall) -> None:
-        """Record that a turn ends otherwise than it did. `earlier` is the stored call or note that shows it."""
-        self._changed_turns.append(earlier)
-        self._notes.warn(f"a replay has found that {_CHANGED_TURN}")
+    def add_changed_turn(self, earlier: StoredCall, problem: str = _CHANGED_TURN) -> None:
+        """Record that a turn goes otherwise than it did. `earlier` is the stored call or note that shows it."""
+        self._changed_turns[earlier] = problem
+        self._notes.warn(f"a replay has found that {problem}")
 
     @property
     def has_changed_turn(self) -> bool:
         """Whether a turn ends otherwise than it did, and no decision has been about that."""
-        return bool(self._not_accepted(self._changed_turns))
+        return bool(self._not_accepted([*self._changed_turns]))
 
     async def step_to_keep(self, call: Call, passed: Sequence[StoredCall]) -> ChangedStep | None:
         """For a hold about these stored calls, return the changed step that may have caused it."""
@@ -118,9 +118,9 @@ class OutdatedDecisions:
         if (
             divergence.is_strict
             and not self._replay.before_cancel
-            and (turns := self._not_accepted(self._changed_turns))
+            and (turns := self._not_accepted([*self._changed_turns]))
         ):
-            await self._stop(call, turns[0], _CHANGED_TURN, [each.id for each in turns])
+            await self._stop(call, turns[0], self._changed_turns[turns[0]], [each.id for each in turns])
         if call.caller.handling is not None and not call.is_kept:
             await self._check_cleanup(call)
         if self._unapproved:
