@@ -369,7 +369,7 @@ class Loop:
         return self._stored(label, place) is not None
 
     async def readmit(self, tool: str, place: JSON, *, is_refused: bool) -> None:
-        """Take a guardrail's new verdict on a tool call that has begun. Hold a strict run before it overrules a no."""
+        """Take a guardrail's new result for a tool call that has begun. Hold a strict run before it overrules a no."""
         begun = self._stored(label := f"tool/{tool}", place)
         if is_overruled := is_refused and not self._replays_outcome(label, place):
             problem = (

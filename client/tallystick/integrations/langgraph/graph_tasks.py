@@ -486,7 +486,7 @@ class GraphTasks(BaseCallbackHandler):
         if not task.has_tools:
             self._run.replay.notes.warn(
                 f"{task.label} had begun {note.value['label']}, but has now finished without calling it, so the model "
-                "may be told of a refusal although that call has taken effect. Check its effect. If middleware "
+                "may get a refusal although that call has taken effect. Check its effect. If middleware "
                 "decides about the call, compute what it depends on in a step"
             )
         if not note.was_sent:  # A finished task doesn't run again, so this saves a write.
