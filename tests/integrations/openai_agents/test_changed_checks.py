@@ -209,3 +209,33 @@ def test_a_guardrail_that_refuses_an_unfinished_call_holds_the_run(verdict, deci
     CODE.update(turn=turn, check="", rejects=False)
     assert simulate(scenario) == ("done: go", 1)
     assert list(world.bank.values()) == [3]
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("script", [[("pay", 3)], [("pay", 3), ("refund", 4)]], ids=["alone", "beside an approval"])
+def test_a_replay_does_not_make_a_refused_call_of_the_last_reply(script, monkeypatch):
+    verdicts = agents.ToolGuardrailFunctionOutput
+    given = iter([verdicts.reject_content("not paid")])
+
+    async def body(_agent):
+        desk = bot().clone(tool_use_behavior="stop_on_first_tool")
+        desk.tools[0].tool_input_guardrails = [agents.ToolInputGuardrail(lambda _: next(given, verdicts.allow()))]
+        return await answer(desk)
+
+    monkeypatch.setitem(SCRIPTS, "go", [script])
+    assert (execute(body, [False] * (len(script) - 1)), world.bank, PROGRAM["warnings"]) == ("not paid", {}, ())
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("run", [run_agent, run_agent_streamed])
+def test_a_replay_does_not_send_a_blocked_input(run):
+    trips = iter([True])
+
+    async def body(_agent):
+        def guard(*_):
+            return agents.GuardrailFunctionOutput(None, tripwire_triggered=next(trips, False))
+
+        with pytest.raises(agents.InputGuardrailTripwireTriggered):
+            await run(bot().clone(input_guardrails=[agents.InputGuardrail(guard, run_in_parallel=False)]), "hi")
+
+    assert (execute(body), world.begun, PROGRAM["warnings"]) == (None, {}, ())

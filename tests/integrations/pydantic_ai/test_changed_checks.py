@@ -3,12 +3,13 @@
 import pytest
 from pydantic_ai import Agent, ModelResponse, ModelRetry, TextPart, Tool, ToolCallPart
 from pydantic_ai.capabilities import Hooks
+from pydantic_ai.exceptions import SkipToolExecution
 from pydantic_ai.models.function import FunctionModel
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations.changed_checks import CHANGED, ChangedChecks
-from tests.integrations.durable_scenario import shown_output, simulate
+from tests.integrations.durable_scenario import SCRIPTS, pay, refund, shown_output, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.pydantic_ai.test_durable import bot
@@ -58,6 +59,23 @@ class TestValidators(ChangedChecks):
             return request
 
         return (await bot().run("go", capabilities=[Hooks(before_model_request=guard)])).output
+
+    @pytest.mark.long
+    def test_a_relaxed_hook_holds_the_run_before_a_call_of_the_last_reply(self, monkeypatch):
+        async def turn(_agent, _check, *, rejects):
+            async def skip(_ctx, *, args, **_):
+                if rejects:
+                    raise SkipToolExecution("not paid")
+                return args
+
+            calls = [ToolCallPart("pay", {"amount": 3}), ToolCallPart("final_result", {"response": 1})]
+            capabilities = [Hooks(before_tool_execute=skip), TallystickDurability()]
+            model = FunctionModel(lambda *_: ModelResponse(calls))
+            desk = Agent(model, name="bot", tools=[pay], end_strategy="exhaustive", capabilities=capabilities)
+            return (await desk.run("Go.", output_type=int)).output
+
+        self.turn = turn
+        assert self._check_hold("", monkeypatch, rejects=False) == (1, "")
 
     @pytest.mark.long
     def test_a_relaxed_validator_holds_the_run_before_it_uses_a_rejected_reply(self, monkeypatch):
@@ -189,3 +207,29 @@ def test_a_retry_asks_the_agent_of_a_validator_about_its_new_reply():
 
     replies = iter(["first", "second"])
     assert (execute(body, retries=1), PROGRAM["warnings"]) == ("judged second", ())
+
+
+def test_a_replay_does_not_make_a_call_that_was_skipped_beside_an_approval(monkeypatch):
+    async def skip(_ctx, *, call, args, **_):
+        if call.tool_name == "pay" and not deployed:
+            raise SkipToolExecution("not paid")
+        return args
+
+    async def body(_agent):
+        await bot().run("go", capabilities=[Hooks(before_tool_execute=skip)])
+
+    deployed = []
+    monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3), ("refund", 4)]])
+    execute(body, [True], lambda: deployed.append(True))
+    assert list(world.bank.values()) == [-4]
+
+
+@pytest.mark.parametrize("is_sequential", [False, True])
+def test_a_call_behind_an_approval_is_still_made(is_sequential, monkeypatch):
+    async def body(_agent):
+        tools = [Tool(pay, sequential=is_sequential), Tool(refund, sequential=is_sequential, requires_approval=True)]
+        await Agent(bot().model, name="bot", tools=tools, capabilities=[TallystickDurability()]).run("go")
+
+    monkeypatch.setitem(SCRIPTS, "go", [[("refund", 4), ("pay", 3)]])
+    execute(body, [True])
+    assert sorted(world.bank.values()) == [-4, 3]

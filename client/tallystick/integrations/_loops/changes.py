@@ -35,22 +35,37 @@ class ToolCalls:
     def __init__(self, scope: Scope, name: str, loop_id: JSON) -> None:
         self._scope, self._name, self._id = scope, name, loop_id
         self.reply_number = 0
+        self._places: list[JSON] = []
         self._unreached: list[JSON] = []
+        self._has_asked: bool | None = None
 
     def expect(self, number: int, positions: Iterable[int]) -> None:
         """Take the number of a reply, and the positions of its tool calls."""
-        self.reply_number, self._unreached = number, [[number, each] for each in positions]
+        self.reply_number, self._places = number, [[number, each] for each in positions]
+        self._unreached, self._has_asked = [*self._places], None
 
     def reach(self, place: JSON) -> None:
         """Record that the framework has handed over a call or its approval."""
         if place in self._unreached:
             self._unreached.remove(place)
 
-    def was_refused(self, label: str, place: JSON) -> bool:
-        """Return whether an earlier execution began the next model call without this call."""
+    def was_refused(self, label: str, place: JSON, *, precedes_approvals: bool = False) -> bool:
+        """Return whether an earlier execution began the next model call without this call.
+
+        Args:
+            precedes_approvals: the framework makes this call before it asks about others, so those count too.
+        """
         is_of_reply = isinstance(place, list) and place[0] == self.reply_number and isinstance(place[1], int)
         next_reply = f"model/{self._name}", self.reply_number + 1
-        return is_of_reply and self._has(*next_reply) and not self._has(label, place)
+        has_gone_on = self._has(*next_reply) or (precedes_approvals and self._has_asked_about_reply())
+        return is_of_reply and has_gone_on and not self._has(label, place)
+
+    def _has_asked_about_reply(self) -> bool:
+        """Return whether an earlier execution has asked to approve any call of the last reply."""
+        if self._has_asked is None:
+            labels = [each for each in self._labels if each.startswith(APPROVAL)]
+            self._has_asked = any(self._has(label, place) for label in labels for place in self._places)
+        return self._has_asked
 
     def unreached_reply(self) -> StoredCall | None:
         """Return the loop's next model call, if an earlier execution has got that far and this one hasn't."""

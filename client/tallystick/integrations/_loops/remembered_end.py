@@ -44,6 +44,11 @@ class RememberedEnd:
         """Whether the loop has ended with an error that still stands."""
         return self._had_own_error or self._notes.get(BEGUN, self._error_key) is not None
 
+    def repeat_framework_error(self) -> None:
+        """Raise the framework's error again if it has ended the loop."""
+        if error := self._framework_error():
+            raise error
+
     def check_new_call(self, label: str, place: JSON) -> None:
         """Raise the framework's error again if it has ended the loop before this call, which has never begun."""
         error = self._framework_error()
@@ -53,16 +58,16 @@ class RememberedEnd:
     def contradicts_call(self, label: str, place: JSON, *, has_begun: bool, has_outcome: bool) -> bool:
         """Return whether a call goes beyond the earlier end, and record that. A framework's error is raised again."""
         if self._had_finished:
-            is_beyond = label.startswith(("model/", "withdraw/")) and not has_begun
+            is_beyond = label.startswith(("model/", "withdraw/", "tool/", APPROVAL)) and not has_begun
         elif is_beyond := self.had_failed and self._goes_further(label, place) and not has_outcome:
-            self._repeat_framework_error()
+            self.repeat_framework_error()
         if is_beyond:
             self._note_change()
         return is_beyond
 
     def contradicts_result(self) -> bool:
         """Return whether the loop had ended otherwise, and record that. A framework's error is raised again."""
-        self._repeat_framework_error()
+        self.repeat_framework_error()
         if self._had_own_error:
             self._note_change()
             return True
@@ -90,7 +95,7 @@ class RememberedEnd:
 
     def note_result(self) -> None:
         """Record that the loop has finished."""
-        self._repeat_framework_error()  # A streamed subagent gets here without `contradicts_result`.
+        self.repeat_framework_error()  # A streamed subagent gets here without `contradicts_result`.
         if not self._had_own_error:
             self._note_end({"replies": self._tool_calls.reply_number})
 
@@ -135,10 +140,6 @@ class RememberedEnd:
     def _framework_error(self) -> BaseException | None:
         note = self._notes.get(BEGUN, self._error_key)
         return rebuilt_error(note.value["error"]) if note else None
-
-    def _repeat_framework_error(self) -> None:
-        if error := self._framework_error():
-            raise error
 
     def _stops_short(self, error: Exception) -> bool:
         """Return whether a check has ended the loop at a point that an earlier execution has passed."""

@@ -102,7 +102,7 @@ class DurableCopies:
         self._results: dict[tuple[int, str], tuple[JSON, dict[str, Any]]] = {}
         """By the number of its reply and its id, the place and the result of each call that the SDK has reached."""
         self._rejections: dict[str, str] = {}
-        """By the places of calls, what input guardrails have said instead. A retry may still admit such a call."""
+        """By the places of calls, what input guardrails have said instead."""
         self._hosted_answers: dict[str, bool] = {}
 
     def tool_items(self) -> list[dict[str, Any]]:
@@ -316,6 +316,8 @@ class DurableCopies:
         instructions = args[0] if args else kwargs.get("system_instructions")  # A function may have made them.
         background = {"instructions": instructions, "conversation": self.history_ids}
         call = partial(self.loop.call, background=None if self._replies else background)
+        if not self._replies:
+            await self._keep_input_blocked()
         stored = await call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
         check_own_reply(self.loop.name, stored, is_openai=True)
         self._replies += 1
@@ -331,6 +333,13 @@ class DurableCopies:
         if not self.final_reply:
             self._open_replies[self._replies] = response
         return response
+
+    async def _keep_input_blocked(self) -> None:
+        """If a guardrail has ended the turn before its first model call, don't let a replay make that call."""
+        await self.loop.find_turn(label := f"model/{self.loop.name}", 1)
+        if self.loop.earlier_end.had_failed and not self.loop.has_begun(label, 1):
+            await self.input_verdicts.wait()
+            self.loop.earlier_end.repeat_framework_error()
 
     def _keep_if_final(self, output: list[dict[str, Any]]) -> None:
         kinds = [each.get("type") for each in output]
@@ -412,6 +421,8 @@ class DurableCopies:
         place, chosen = self._places[context.tool_call_id], _parsed(arguments)
         if self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
             return REFUSED
+        if (refusal := self._hidden.replacement([self.loop.last_reply, place])) is not None:
+            return refusal  # The guardrail that has refused this call would now admit it.
         with suppress(json.JSONDecodeError):  # The tool reports that to the model.
             given = json.loads(arguments or "{}")
             if restored := self.loop.restored_arguments(place, tool.name, given, tool.params_json_schema):
@@ -456,6 +467,7 @@ class DurableCopies:
         if verdict.behavior["type"] == "reject_content":
             self._keep_call(place, data.context.tool_call)
             self._rejections[str(place)] = verdict.behavior["message"]
+            self._hidden.add([self.loop.last_reply, place], verdict.behavior["message"])
         return verdict
 
     async def _verdict(
@@ -480,8 +492,10 @@ class DurableCopies:
         loop.enter_hooks([loop.last_reply, place])  # This guardrail is the first code in the task of each call.
         if not loop.replays_result(f"tool/{tool.name}", place):
             await self._in_tool(self.input_verdicts.wait())
+        is_decided = self._hidden.replacement([loop.last_reply, place]) is not None
+        is_decided = is_decided or loop.has_begun(f"tool/{tool.name}", place)
         asks = loop.has_begun(f"approval/{tool.name}", place) or (
-            not loop.has_begun(f"tool/{tool.name}", place) and await self._in_tool(_needs_approval(tool, data.context))
+            not is_decided and await self._in_tool(_needs_approval(tool, data.context))
         )
         if asks:
             self._keep_call(place, data.context.tool_call)

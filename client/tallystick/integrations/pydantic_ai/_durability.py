@@ -451,7 +451,7 @@ class _Step:
             was_asked = loop.has_begun(f"approval/{ctx.tool_name}", place)
             if was_asked and not (ctx.tool_call_approved or loop.has_begun(label, place)):
                 raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.
-            if loop.tool_calls.was_refused(label, place):
+            if loop.tool_calls.was_refused(label, place, precedes_approvals=not ctx.tool_call_approved):
                 raise ModelRetry(REFUSED)
             loop.check_not_ended(label, place)  # `loop.call` checks too late to keep this call out of a saved turn.
             if running := _RUNNING.get():
