@@ -81,9 +81,8 @@ class PolicyAuth(Auth):
                 if not need.workflow:
                     raise HTTPException(400, "the body names no workflow, or has text that is not valid Unicode")
                 _require("start this workflow", need.workflow in policy.start)
-                _require(
-                    "pass these arguments, which a policy can allow only by name", policy.may_start(need.workflow, body)
-                )
+                may_pass = policy.may_start(need.workflow, body)
+                _require("pass these arguments. Those that it lists must be passed by name", may_pass)
                 for option in ("at", "delay_s", "timeout_s"):  # A timeout is a way to cancel.
                     _require(f"set {option}", body.get(option) is None)
             case "retry":
