@@ -60,13 +60,6 @@ class ToolCalls:
         has_gone_on = self._has(*next_reply) or (precedes_approvals and self._has_asked_about_reply())
         return is_of_reply and has_gone_on and not self._has(label, place)
 
-    def _has_asked_about_reply(self) -> bool:
-        """Return whether an earlier execution has asked to approve any call of the last reply."""
-        if self._has_asked is None:
-            labels = [each for each in self._labels if each.startswith(APPROVAL)]
-            self._has_asked = any(self._has(label, place) for label in labels for place in self._places)
-        return self._has_asked
-
     def unreached_reply(self) -> StoredCall | None:
         """Return the loop's next model call, if an earlier execution has got that far and this one hasn't."""
         name = self._first_name(f"model/{self._name}", self.reply_number + 1)
@@ -99,6 +92,13 @@ class ToolCalls:
     def _labels(self) -> list[str]:
         labels = {each.label for each in self._scope.run.replay.stored.by_name.values()}
         return sorted(each for each in labels if each.startswith(("tool/", APPROVAL)))
+
+    def _has_asked_about_reply(self) -> bool:
+        """Return whether an earlier execution has asked to approve any call of the last reply."""
+        if self._has_asked is None:
+            labels = [each for each in self._labels if each.startswith(APPROVAL)]
+            self._has_asked = any(self._has(label, place) for label in labels for place in self._places)
+        return self._has_asked
 
     def _has(self, label: str, place: JSON) -> bool:
         replay, name = self._scope.run.replay, self._first_name(label, place)

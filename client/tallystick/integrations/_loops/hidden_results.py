@@ -15,7 +15,7 @@ _LONGEST_CHARS: Final = 200_000
 
 
 class HiddenResults:
-    """The hidden results of one loop, by the places of their calls or of their replies."""
+    """What one loop's model has got for hidden results and refused calls. A place names a call, or a whole reply."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop, self._scope = loop, cast("Scope", loop.scope)

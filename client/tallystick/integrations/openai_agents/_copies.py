@@ -33,7 +33,6 @@ from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.agent_context import check_skipped, checked_callback
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
-from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.errors import refusal_in, unsupported
 from tallystick.integrations._loops.hidden_results import HiddenResults
 from tallystick.integrations._loops.loop import NO_RESULT, REFUSED, UNRELEASED, Loop
@@ -101,8 +100,6 @@ class DurableCopies:
         """By their numbers, all replies other than `final_reply`."""
         self._results: dict[tuple[int, str], tuple[JSON, dict[str, Any]]] = {}
         """By the number of its reply and its id, the place and the result of each call that the SDK has reached."""
-        self._rejections: dict[str, str] = {}
-        """By the places of calls, what input guardrails have said instead."""
         self._hosted_answers: dict[str, bool] = {}
 
     def tool_items(self) -> list[dict[str, Any]]:
@@ -121,10 +118,9 @@ class DurableCopies:
     def _result(self, number: int, call: Any) -> dict[str, Any]:
         if (number, call.call_id) not in self._results:
             return dict(agents.ItemHelpers.tool_call_output_item(call, NO_RESULT))
-        (place, result), scope = self._results[number, call.call_id], self.loop.scope
+        place, result = self._results[number, call.call_id]
         if result["output"] == NO_RESULT:
-            rejection = self._rejections.get(str(place)) if scope and is_cut_for_good(scope) else None
-            result["output"] = rejection or self.loop.missing_result(place)
+            result["output"] = self.loop.missing_result(place)
         return result
 
     def _hosted_response(self, request_id: str) -> dict[str, Any]:
@@ -422,6 +418,7 @@ class DurableCopies:
         if self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
             return REFUSED
         if (refusal := self._hidden.replacement([self.loop.last_reply, place])) is not None:
+            self._keep_call(place, context.tool_call)(refusal)
             return refusal  # The guardrail that has refused this call would now admit it.
         with suppress(json.JSONDecodeError):  # The tool reports that to the model.
             given = json.loads(arguments or "{}")
@@ -464,11 +461,12 @@ class DurableCopies:
         if self.loop.has_begun(f"tool/{tool.name}", place := self._places[data.context.tool_call_id]):
             await self._in_tool(self.loop.readmit(tool.name, place, is_refused=verdict.behavior["type"] != "allow"))
             return ToolGuardrailFunctionOutput.allow(verdict.output_info)
-        if verdict.behavior["type"] == "reject_content":
-            self._keep_call(place, data.context.tool_call)
-            self._rejections[str(place)] = verdict.behavior["message"]
-            self._hidden.add([self.loop.last_reply, place], verdict.behavior["message"])
-        return verdict
+        if verdict.behavior["type"] != "reject_content":
+            return verdict
+        self._hidden.add(refused := [self.loop.last_reply, place], verdict.behavior["message"])
+        text = self._hidden.replacement(refused) or verdict.behavior["message"]
+        self._keep_call(place, data.context.tool_call)(text)
+        return ToolGuardrailFunctionOutput.reject_content(text, verdict.output_info)
 
     async def _verdict(
         self, tool: FunctionTool, at: int, data: agents.ToolOutputGuardrailData

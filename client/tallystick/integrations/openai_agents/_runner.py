@@ -55,8 +55,8 @@ async def run_agent(
     the session keeps only the saved turn. The run has a warning if the new answer differs. If the input or the context
     has changed too, or a tool is called again, the session gets both turns, also with a warning.
 
-    If a tool's output guardrail has hidden a result, a replay gives the model the same text in its place, even if that
-    guardrail now decides otherwise. This doesn't hold for a text of more than 200,000 characters. If a tool's input
+    If a tool's guardrail has refused a call or hidden its result, a replay or a retry gives the model the same text,
+    even if that guardrail now decides otherwise. This doesn't hold for a text of more than 200,000 characters. If a
     guardrail refuses a call that had begun but hasn't finished, a strict run is held. Other runs get a warning and make
     that call again, since its effect may already have happened.
 

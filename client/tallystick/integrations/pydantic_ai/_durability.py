@@ -351,7 +351,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         if running:
             await _follow_text(running, node, ctx)
             if running.has_tool_calls and Agent.is_model_request_node(node):
-                keep_hooked_results(running.loop, ctx.run_step, node.request, running.unhooked)
+                keep_hooked_results(running.loop, node.request, running.unhooked)
         return await super().before_node_run(ctx, node=node)
 
     async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> ModelResponse:

@@ -14,7 +14,7 @@ from tallystick.integrations._loops.loop import Loop
 _TIMES: Final[Any] = {"__all__": {"parts": {"__all__": {"timestamp"}}}}
 
 
-def keep_hooked_results(loop: Loop, step: int, request: ModelRequest, unhooked: dict[str, str]) -> None:
+def keep_hooked_results(loop: Loop, request: ModelRequest, unhooked: dict[str, str]) -> None:
     """Store the request that follows a reply if hooks have changed a result in it, or restore the stored one.
 
     Args:
@@ -22,11 +22,11 @@ def keep_hooked_results(loop: Loop, step: int, request: ModelRequest, unhooked: 
     """
     hidden = HiddenResults(loop)
     with suppress(PydanticSerializationError):  # The model's client reports such a result.
-        if (stored := hidden.replacement(step)) is not None:
+        if (stored := hidden.replacement(loop.last_reply)) is not None:
             if stored != _as_json(request):  # Otherwise, the hooks' own objects stay.
                 request.parts = ModelMessagesTypeAdapter.validate_json(stored)[0].parts  # type: ignore[assignment]
         elif unhooked.items() - _results_in(request).items():
-            hidden.add(step, _as_json(request))
+            hidden.add(loop.last_reply, _as_json(request))
 
 
 def _results_in(request: ModelRequest) -> dict[str, str]:
