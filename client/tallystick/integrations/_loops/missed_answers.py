@@ -86,13 +86,14 @@ class MissedAnswers:
             text = f"{caller} has ended without the answer that it waited for. Check if it has ignored a no"
             self._notes.warn(text, digest_of([ASK, scope.id]))
 
-    def warn_if_too_late(self, name: str, caller: str) -> None:
-        """Take a new question of the named tool or task. Warn if it precedes an effect that has already begun."""
-        if name not in self._with_key and has_taken_key(self._step, name):
+    def warn_if_too_late(self, name: str, caller: str) -> bool:
+        """Take a new question of the named tool or task. Warn and return True if its effect has already begun."""
+        if is_late := name not in self._with_key and has_taken_key(self._step, name):
             self._notes.warn(
                 f"{caller} asks a new question, although it had already begun its effect, as when a deploy has added "
                 "an approval. A no can't undo that effect, so check whether it has happened"
             )
+        return is_late
 
     def lacks_interrupt(self, task: str) -> bool:
         """Return whether a task has yet to raise an answered interrupt again."""
