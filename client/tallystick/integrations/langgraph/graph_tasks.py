@@ -348,7 +348,7 @@ class GraphTasks(BaseCallbackHandler):
             if is_asked_per_call(value):
                 label = f"tool/{value.get('name')}"
                 name = call_name(self._run.name, label, call_digest(label, name, _json(value.get("tool_call_id"))), 1)
-            if self.answers.warn_if_too_late(name, label):  # A no then needs no second warning.
+            if self.answers.warn_if_too_late(name, label):  # That warning also covers a tool that is then declined.
                 self._run.replay.notes.withdraw(filter(None, [self._note("tool", part.task)]))
 
     def _check_function(self, run_id: UUID, task: Part, label: str, number: int) -> None:

@@ -166,7 +166,7 @@ async def run_graph(
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
             Without `retry_on`, that other code gets another attempt only after a transient error, so that the refusal
             of a guardrail stands.
-            Its `limit` counts only the calls of LangChain's models. A node that calls a provider's SDK has to do so
+            The `limit` counts only the calls of LangChain's models. A node that calls a provider's SDK has to do so
             in a step with the same limit. A stream holds its permit until it ends. If that keeps out a call which
             its reader makes, the call fails with `Conflict` after three seconds.
         tool_calls: A step's options for tools, which get one attempt by default. A subagent's failed model call

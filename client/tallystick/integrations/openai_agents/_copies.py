@@ -437,7 +437,7 @@ class DurableCopies:
         if spent is None:
             check_skipped(context.context, stored)
         else:
-            self._hidden.forget(place)  # A retry has made the call again.
+            self._hidden.forget(place)  # If a retry has made the call again, its new result is judged anew.
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
             context.usage.add(skipped := deserialize_usage(stored["usage"]))
             tally(context.usage, skipped)

@@ -377,7 +377,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
 
     async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:
         calls = len(scope.asked) if (scope := CURRENT.get()) else 0
-        if (running := _RUNNING.get()) and not ctx.partial_output:  # A retry must judge the reply that it replaces.
+        if (running := _RUNNING.get()) and not ctx.partial_output:  # The new reply of a retry is judged anew.
             running.loop.enter_hooks([running.loop.last_reply, ctx.tool_call_id])
         result = await handler(output)
         if scope and output_context.has_function and len(scope.asked) == calls and not ctx.partial_output:
