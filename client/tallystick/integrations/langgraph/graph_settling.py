@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -14,12 +14,10 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from tallystick._util.task_cancels import cancels_of
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.parallel_tools import LOOK_AGAIN_S, SETTLE_S, ErrorOrder, warn_of_slow_work
+from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.suspension import Wait, only_waits
-
-if TYPE_CHECKING:
-    from tallystick.integrations.langgraph.graph_tasks import Part
 
 
 class Settling(BaseCallbackHandler):

@@ -1,0 +1,103 @@
+"""The state of one task, tool call or model call under `run_graph`. `graph_tasks.py` keeps it up to date."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+from typing import Any
+from uuid import UUID
+
+from langchain_core.messages import AIMessageChunk
+
+from tallystick.errors import Invalid, Refused
+from tallystick.integrations._loops.cut_calls import PartialUsage
+from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER
+from tallystick.runs.retry import RetryPolicy
+from tallystick.runs.scope import Scope
+
+
+@dataclass(eq=False)
+class Part:
+    """One attempt at a part.
+
+    Attributes:
+        ns, task: LangGraph's name for its task, and the name of that task's scope.
+        outer: the scope that has called it.
+        request: a digest of the call with its arguments, by which its retry is known.
+        place: names the caller and the model of a call, and counts such calls in this invocation.
+        inner: the calls that it has begun.
+        runner: the asyncio task that executes it, unless it is on a thread or has failed.
+        asked_for: the ids of the tool calls that its own model calls have returned.
+        refused_calls: the warnings that are due if it succeeds although Tallystick has refused its calls.
+        failed_subgraphs: the `ns` of each graph that this task has invoked and that has ended with an error.
+        used: what a model has reported so far, until its complete reply is counted.
+        call_chunks: the parts of tool calls that a model has streamed so far.
+        is_admitted: it has got its permit, or needs none.
+        has_raised: it has ended with an error, an interrupt or a cancel.
+        results: what its calls of models and tools have returned.
+        is_function, has_uneven_tasks: it is a `@task`; only some of its own `@task` calls have ended.
+    """
+
+    label: str
+    ns: str
+    task: str
+    scope: Scope
+    outer: Scope
+    retry: RetryPolicy
+    model: str = ""
+    request: str = ""
+    place: tuple[str, int] = ("", 0)
+    used: PartialUsage | None = None
+    call_chunks: list[AIMessageChunk] = field(default_factory=list)
+    is_admitted: bool = False
+    is_in_step: bool = False
+    is_silent: bool = False
+    has_tokens: bool = False
+    has_tools: bool = False
+    has_used_key: bool = False
+    has_results: bool = False
+    has_raised: bool = False
+    has_asking_tool: bool = False
+    is_function: bool = False
+    has_uneven_tasks: bool = False
+    parent: Part | None = None
+    refusal: Refused | None = None
+    refused_calls: list[str] = field(default_factory=list)
+    failed_subgraphs: set[str] = field(default_factory=set)
+    results: dict[Part, object] = field(default_factory=dict)
+    runner: asyncio.Task[Any] | None = None
+    asked_for: set[str] = field(default_factory=set)
+    timer: asyncio.TimerHandle | None = None
+    inner: list[UUID] = field(default_factory=list)
+
+    def is_only_call(self) -> bool:
+        """Return whether the tasks around it can run again without repeating a step, a model call or a tool call."""
+        calls, part = 0, self.parent
+        while part:
+            calls, part = calls + len(part.inner), part.parent
+        return calls == 1 and self.scope.may_suspend
+
+    def has_reply(self) -> bool:
+        """Return whether it has got a model's reply outside its steps, which another attempt may get differently."""
+        return any(each.label == "model" for each in [*self.results])
+
+    def subgraphs(self) -> list[str]:
+        """Return the `ns` of each subgraph around it."""
+        own = [] if self.request or self.is_function or "|" not in self.ns else [self.ns.rpartition("|")[0]]
+        return own + (self.parent.subgraphs() if self.parent else [])
+
+    def check_waiting(self) -> None:
+        """Stop a subgraph that has outlived this attempt, since the next attempt continues it."""
+        if self.has_raised:
+            raise RuntimeError(f"{self.label} no longer waits for this subgraph")
+
+    def refuse_subgraph(
+        self, change: str = "no longer has a node or join at which it has stopped", advice: str = DEPLOY_EARLIER
+    ) -> Invalid:
+        """Return the error for a changed subgraph. It also ends the task if its code catches it."""
+        refusal = self.refusal = Invalid(f"a subgraph of {self.label} {change}. {advice}")
+        return refusal
+
+    def timeout_error(self) -> TimeoutError:
+        """Return the error for a call that has exceeded its time limit."""
+        return TimeoutError(f"{self.label} took longer than {self.retry.timeout_s} s; its effect may have happened")
