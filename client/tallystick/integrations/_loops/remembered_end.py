@@ -30,7 +30,7 @@ class RememberedEnd:
 
     def __init__(self, scope: Scope, name: str, loop_id: JSON, tool_calls: ToolCalls, unsaved: UnsavedTurn) -> None:
         self._scope, self._notes, self._execution = scope, scope.run.replay.notes, execution_of(scope)
-        self._model_label, self._tool_calls = f"model/{name}", tool_calls
+        self._name, self._model_label, self._tool_calls = name, f"model/{name}", tool_calls
         self._unsaved, self._has_refused_input = unsaved, False
         self._loop_id = loop_id  # It changes in place when the loop finds its stored turn, so no key can be cached.
 
@@ -78,7 +78,7 @@ class RememberedEnd:
             return False
         if replay.retries and not (self._had_finished or self._tool_calls.has_later_calls()):
             return False  # The retry is meant to accept a reply that a validator had rejected.
-        replay.outdated.add_changed_turn(later)
+        self._add_changed_turn(later)
         return True
 
     def is_cancel_due(self, error: Exception | None) -> bool:
@@ -105,11 +105,11 @@ class RememberedEnd:
         if isinstance(error, TallystickError) and not isinstance(error, Invalid):
             return
         if is_exceeded_limit(error) and not notes.get(BEGUN, key) and (later := self._tool_calls.unreached_reply()):
-            self._scope.run.replay.outdated.add_changed_turn(later)  # A fallback may repeat the turn's later work.
+            self._add_changed_turn(later)  # A fallback may repeat the turn's later work.
         elif self._had_finished:
             self._note_change()
         elif (first := self._unsaved.first_note()) and first.seq and self._stops_short(error):
-            self._scope.run.replay.outdated.add_changed_turn(StoredCall(first.name, first.key))
+            self._add_changed_turn(StoredCall(first.name, first.key))
         elif ends_loop(error):
             if (note := notes.get(BEGUN, key)) is None:
                 note = notes.add(BEGUN, key, {"error": stored_error(error), "calls": [*last_calls]})
@@ -155,7 +155,15 @@ class RememberedEnd:
     def _note_change(self) -> None:
         """Record that the loop doesn't end as it did. The earlier end stays noted, in case of a rollback."""
         if note := self._earlier_end():
-            self._scope.run.replay.outdated.add_changed_turn(StoredCall(note.name, note.key))
+            self._add_changed_turn(StoredCall(note.name, note.key))
+
+    def _add_changed_turn(self, earlier: StoredCall) -> None:
+        problem = (
+            f"a turn of agent {self._name!r} no longer ends as it did before, so the run may repeat that turn's work "
+            "or use a rejected reply. A limit, guardrail or validator may have changed, or may read something outside "
+            "a step. Parallel turns that share their usage can cause this too"
+        )
+        self._scope.run.replay.outdated.add_changed_turn(earlier, problem)
 
     def _earlier_end(self) -> Note | None:
         note = self._notes.get(BEGUN, self._end_key)

@@ -30,11 +30,6 @@ if TYPE_CHECKING:
 
 SKIPS_ANSWER: Final = "without having come to a question that a person has answered with something other than yes"
 
-_CHANGED_TURN: Final = (
-    "an agent's turn no longer ends as it did before, so the run may repeat that turn's work or use a "
-    "rejected reply. A limit, guardrail or validator may have changed, or may read something outside a step. Parallel "
-    "turns that share their usage can cause this too"
-)
 _DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
 _AWAITS_OTHERS: Final = (WAIT_FOR, RESULT, RESULTS, "agent.run")
 
@@ -92,7 +87,7 @@ class OutdatedDecisions:
         """Record that a question has ended with a no, a stored text or a timeout. Even these can allow an effect."""
         self._asked_seqs.add(asked_seq)
 
-    def add_changed_turn(self, earlier: StoredCall, problem: str = _CHANGED_TURN) -> None:
+    def add_changed_turn(self, earlier: StoredCall, problem: str) -> None:
         """Record that a turn goes otherwise than it did. `earlier` is the stored call or note that shows it."""
         self._changed_turns[earlier] = problem
         self._notes.warn(f"a replay has found that {problem}")
