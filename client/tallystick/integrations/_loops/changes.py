@@ -10,12 +10,13 @@ from itertools import count, takewhile
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
+from tallystick.integrations._loops.call_names import place_digest
 from tallystick.integrations._loops.missed_answers import MissedAnswers
 from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.ports import PortCheck
 from tallystick.runs.changes.candidates import APPROVAL, CANDIDATES, is_of_program
 from tallystick.runs.equal_calls import Origin
-from tallystick.runs.identity import STEP_LABELS, call_digest, call_name
+from tallystick.runs.identity import STEP_LABELS, call_name
 from tallystick.runs.notes import KEPT, PASSED
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.replay import outer_of
@@ -73,20 +74,24 @@ class ToolCalls:
 
     def has_unreached_call(self) -> bool:
         """Return whether an earlier execution has begun a call or an approval that the framework hasn't handed over."""
-        return any(self._has(label, place) for place in self._unreached for label in self._labels)
+        return self._unreached_call() is not None
 
     def check_reached(self, besides: Collection[JSON] = ()) -> None:
         """Raise `Invalid` if the framework has refused a stored call, since the model would then make it again."""
-        for place in self._unreached:
-            if place not in besides and (label := next((each for each in self._labels if self._has(each, place)), "")):
-                tool = label.partition("/")[2]
-                done = "begun a call of" if self._has(f"tool/{tool}", place) else "asked for approval to call"
-                raise Invalid(
-                    f"agent {self._name!r} has {done} the tool {tool!r} in this run, but now lacks that tool or "
-                    "refuses the call. Bring back the tool with its parameters and hooks, and retry the run. If a "
-                    "function or hook decides about the call, compute what it depends on in a step",
-                    metadata={"loop": self._name},
-                )
+        if found := self._unreached_call(besides):
+            tool, place = found
+            done = "begun a call of" if self._has(f"tool/{tool}", place) else "asked for approval to call"
+            raise Invalid(
+                f"agent {self._name!r} has {done} the tool {tool!r} in this run, but now lacks that tool or "
+                "refuses the call. Bring back the tool with its parameters and hooks, and retry the run. If a "
+                "function or hook decides about the call, compute what it depends on in a step",
+                metadata={"loop": self._name},
+            )
+
+    def _unreached_call(self, besides: Collection[JSON] = ()) -> tuple[str, JSON] | None:
+        """Return the tool and the place of the first stored call or approval that the framework hasn't handed over."""
+        calls = ((label, place) for place in self._unreached if place not in besides for label in self._labels)
+        return next(((label.partition("/")[2], place) for label, place in calls if self._has(label, place)), None)
 
     @cached_property
     def _labels(self) -> list[str]:
@@ -105,7 +110,7 @@ class ToolCalls:
         return name in replay.stored.by_name or replay.notes.get(KEPT, digest_of(name)) is not None
 
     def _first_name(self, label: str, place: JSON) -> str:
-        digest = call_digest(label, self._scope.identity, {"loop": self._id, "place": place})
+        digest = place_digest(label, place, self._scope.identity, self._id)
         return call_name(self._scope.run.name, label, digest, 1)
 
 

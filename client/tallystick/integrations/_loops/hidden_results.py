@@ -21,20 +21,31 @@ class HiddenResults:
         self._loop, self._scope = loop, cast("Scope", loop.scope)
         self._notes = self._scope.run.replay.notes
 
-    def add(self, place: JSON, text: str) -> None:
-        """Record what the model gets instead of a result, unless it has got another text before."""
+    def hide(self, place: JSON, text: str) -> str:
+        """Record what the model gets instead of a result. Return that text, or the one that it has got before."""
+        if (earlier := self.replacement(place)) is not None:
+            return earlier
         if len(text) > _LONGEST_CHARS:
             warn_once(
                 f"a hook or guardrail of agent {self._loop.name!r} has replaced a tool's result with more than "
                 f"{_LONGEST_CHARS:,} characters, which aren't stored. Make sure that it does the same in a replay"
             )
-        elif self.replacement(place) is None:
+        else:
             self._notes.add(BEGUN, self._key(place), {"text": text})
+        return text
 
     def replacement(self, place: JSON) -> str | None:
         """Return what the model gets instead of a result, or None if it wasn't hidden."""
         note = self._notes.get(BEGUN, self._key(place))
         return note.value["text"] if note else None
+
+    def refuse(self, place: JSON, text: str) -> str:
+        """Do what `hide` does for a call that isn't made. If a retry replaces the reply, its calls are judged anew."""
+        return self.hide([self._loop.last_reply, place], text)
+
+    def refusal(self, place: JSON) -> str | None:
+        """Return what the model gets for a call of the last reply, or None if that call wasn't refused."""
+        return self.replacement([self._loop.last_reply, place])
 
     def forget(self, place: JSON) -> None:
         """Let the guardrails judge a new result of this call."""

@@ -26,6 +26,7 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick.integrations._loops.call_names import place_digest
 from tallystick.integrations._loops.changes import may_have_handled_error, unasked_steps
 from tallystick.integrations._loops.moves import Displaced, Inputs, Moves
 from tallystick.integrations._loops.series import Series
@@ -36,7 +37,7 @@ from tallystick.runs.changes.newest_outcomes import Subtree, tasks_around
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.equal_questions import call_key
-from tallystick.runs.identity import EVENT_WAITS, call_digest, call_name, call_parts
+from tallystick.runs.identity import EVENT_WAITS, call_name, call_parts
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Note
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
@@ -444,7 +445,7 @@ class LoopInput:
         return stored if stored and stored.seq else None
 
     def _name_at(self, label: str, place: JSON, count: int) -> str:
-        digest = call_digest(label, self._scope.identity, {"loop": [*self.id[:2], count], "place": place})
+        digest = place_digest(label, place, self._scope.identity, [*self.id[:2], count])
         return call_name(self._scope.run.name, label, digest, 1)
 
     async def _origin_of(self, stored: StoredCall) -> Origin:

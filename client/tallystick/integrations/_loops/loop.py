@@ -22,6 +22,7 @@ from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.agent_context import check_context, outline
 from tallystick.integrations._loops.approved_defaults import ApprovedCall, Schema, schema_text
+from tallystick.integrations._loops.call_names import first_call_name, place_digest
 from tallystick.integrations._loops.changes import (
     ToolCalls,
     call_checked,
@@ -53,7 +54,7 @@ from tallystick.runs.changes.candidates import APPROVAL, is_of_program
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_questions import call_key
-from tallystick.runs.identity import call_digest, call_name, call_parts
+from tallystick.runs.identity import call_name, call_parts
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Notes
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
@@ -407,7 +408,7 @@ class Loop:
         return _scope().run.replay.stored.by_name.get(self._first_name(label, place))
 
     def _digest(self, label: str, place: JSON) -> str:
-        return call_digest(label, _scope().identity, {"loop": self.id, "place": place})
+        return place_digest(label, place, _scope().identity, self.id)
 
     def _first_name(self, label: str, place: JSON) -> str:
         return first_call_name(label, place, _scope().identity, self.id)
@@ -585,11 +586,6 @@ def _outage_key(notes: Notes, name: str) -> str:
 def _approval_key(name: str, arguments: JSON) -> str:
     """Return the key of the note which says that a person has approved these arguments for the named tool call."""
     return digest_of(["approved", name, json.dumps(arguments, sort_keys=True, default=repr)])
-
-
-def first_call_name(label: str, place: JSON, inside: str, loop_id: JSON) -> str:
-    """Return the name of the first call at a place in a loop. `inside` names the step around that loop."""
-    return call_name(_scope().run.name, label, call_digest(label, inside, {"loop": loop_id, "place": place}), 1)
 
 
 @contextmanager

@@ -5,8 +5,9 @@ from __future__ import annotations
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._rpc.calls import REFUSE_WRITE
-from tallystick.integrations._loops.loop import Loop, first_call_name
-from tallystick.runs.identity import call_digest, call_name
+from tallystick.integrations._loops.call_names import first_call_name, place_digest
+from tallystick.integrations._loops.loop import Loop
+from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of
@@ -42,7 +43,7 @@ class ReplyText:
 
     def add(self, text: str) -> None:
         """Record what that call has emitted."""
-        digest = call_digest(self._label, self._scope.identity, {"loop": self._loop.id, "place": self._place})
+        digest = place_digest(self._label, self._place, self._scope.identity, self._loop.id)
         count = max(1, self._scope.counts.lowest_free(digest) - 1)
         self._calls[call_name(self._scope.run.name, self._label, digest, count)] = text
 

@@ -31,12 +31,12 @@ from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
 from tallystick.integrations._loops.agent_context import check_skipped, find_change, outline, snapshot
+from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.errors import is_outage
 from tallystick.integrations._loops.inputs import NEW_TURN, LoopInput
 from tallystick.integrations._loops.loop import (
     Loop,
-    first_call_name,
     open_loop,
     with_inherited,
 )

@@ -417,7 +417,7 @@ class DurableCopies:
         place, chosen = self._places[context.tool_call_id], _parsed(arguments)
         if self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
             return REFUSED
-        if (refusal := self._hidden.replacement([self.loop.last_reply, place])) is not None:
+        if (refusal := self._hidden.refusal(place)) is not None:
             self._keep_call(place, context.tool_call)(refusal)
             return refusal  # The guardrail that has refused this call would now admit it.
         with suppress(json.JSONDecodeError):  # The tool reports that to the model.
@@ -463,8 +463,7 @@ class DurableCopies:
             return ToolGuardrailFunctionOutput.allow(verdict.output_info)
         if verdict.behavior["type"] != "reject_content":
             return verdict
-        self._hidden.add(refused := [self.loop.last_reply, place], verdict.behavior["message"])
-        text = self._hidden.replacement(refused) or verdict.behavior["message"]
+        text = self._hidden.refuse(place, verdict.behavior["message"])
         self._keep_call(place, data.context.tool_call)(text)
         return ToolGuardrailFunctionOutput.reject_content(text, verdict.output_info)
 
@@ -479,7 +478,7 @@ class DurableCopies:
             verdict = await self._in_tool(guardrails[at].run(data))
         place = self._places[data.context.tool_call_id]
         if verdict.behavior["type"] == "reject_content":
-            self._hidden.add(place, verdict.behavior["message"])
+            self._hidden.hide(place, verdict.behavior["message"])
         elif verdict.behavior["type"] != "allow" or at + 1 < len(guardrails):
             return verdict
         text = self._hidden.replacement(place)
@@ -490,8 +489,7 @@ class DurableCopies:
         loop.enter_hooks([loop.last_reply, place])  # This guardrail is the first code in the task of each call.
         if not loop.replays_result(f"tool/{tool.name}", place):
             await self._in_tool(self.input_verdicts.wait())
-        is_decided = self._hidden.replacement([loop.last_reply, place]) is not None
-        is_decided = is_decided or loop.has_begun(f"tool/{tool.name}", place)
+        is_decided = self._hidden.refusal(place) is not None or loop.has_begun(f"tool/{tool.name}", place)
         asks = loop.has_begun(f"approval/{tool.name}", place) or (
             not is_decided and await self._in_tool(_needs_approval(tool, data.context))
         )

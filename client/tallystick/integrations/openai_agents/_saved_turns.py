@@ -18,8 +18,9 @@ from typing import Any, Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.changes import may_have_handled_error, note_passed
-from tallystick.integrations._loops.loop import Loop, first_call_name
+from tallystick.integrations._loops.loop import Loop
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.notes import PASSED
 from tallystick.runs.scope import Scope, outside_runs

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from pydantic_ai.messages import ModelMessagesTypeAdapter, ModelRequest, ToolReturnPart
 from pydantic_core import PydanticSerializationError
@@ -24,9 +24,9 @@ def keep_hooked_results(loop: Loop, request: ModelRequest, unhooked: dict[str, s
     with suppress(PydanticSerializationError):  # The model's client reports such a result.
         if (stored := hidden.replacement(loop.last_reply)) is not None:
             if stored != _as_json(request):  # Otherwise, the hooks' own objects stay.
-                request.parts = ModelMessagesTypeAdapter.validate_json(stored)[0].parts  # type: ignore[assignment]
+                request.parts = cast("ModelRequest", ModelMessagesTypeAdapter.validate_json(stored)[0]).parts
         elif unhooked.items() - _results_in(request).items():
-            hidden.add(loop.last_reply, _as_json(request))
+            hidden.hide(loop.last_reply, _as_json(request))
 
 
 def _results_in(request: ModelRequest) -> dict[str, str]:
