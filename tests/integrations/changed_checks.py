@@ -68,7 +68,9 @@ class ChangedChecks:
             before = dict(world.bank), dict(world.begun)
             assert not (await client.check_runs(with_fallback))[0].is_safe
             async with client.worker(with_fallback):
-                assert CHANGED in (await is_held(run)).detail
+                detail = (await is_held(run)).detail
+                assert f"agent 'bot' {CHANGED}" in detail
+                assert "Make that check decide as it did before" in detail
                 CODE["rejects"] = not rejects  # This is a rollback.
                 outcome = await run.result(timeout_s=300)
             assert (world.bank, world.begun) == before

@@ -115,7 +115,9 @@ class OutdatedDecisions:
             and not self._replay.before_cancel
             and (turns := self._not_accepted([*self._changed_turns]))
         ):
+            remedy, call.remedy = call.remedy, "Make that check decide as it did before"  # There may be no deploy.
             await self._stop(call, turns[0], self._changed_turns[turns[0]], [each.id for each in turns])
+            call.remedy = remedy
         if call.caller.handling is not None and not call.is_kept:
             await self._check_cleanup(call)
         if self._unapproved:
