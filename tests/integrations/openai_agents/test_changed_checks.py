@@ -92,7 +92,7 @@ def test_tools_and_approvals_wait_for_a_slow_input_guardrail(run, outcome, is_in
     async def body(_agent):
         guardrails = {"input_guardrails": [agents.InputGuardrail(guard)]}
         desk, config = (bot(), guardrails) if is_in_config else (bot().clone(**guardrails), {})
-        with suppress(agents.AgentsException, ValueError):
+        with suppress(agents.InputGuardrailTripwireTriggered, ValueError):
             return (await run(desk, "go", run_config=config)).final_output
 
     monkeypatch.setitem(SCRIPTS, "go", [[("refund", 3), ("pay", 4)]])
@@ -224,6 +224,40 @@ def test_a_replay_does_not_make_a_refused_call_of_the_last_reply(script, monkeyp
 
     monkeypatch.setitem(SCRIPTS, "go", [script])
     assert (execute(body, [False] * (len(script) - 1)), world.bank, PROGRAM["warnings"]) == ("not paid", {}, ())
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("later", ["allows", "rewords", "is removed"])
+def test_a_replay_keeps_the_reason_for_a_refusal(later, monkeypatch):
+    verdicts = agents.ToolGuardrailFunctionOutput
+    given = [verdicts.reject_content("frozen")]
+
+    def deploy():
+        given[:] = {"allows": [verdicts.allow()], "rewords": [verdicts.reject_content("no")], "is removed": []}[later]
+
+    async def body(_agent):
+        desk = bot()
+        desk.tools[0].tool_input_guardrails = [agents.ToolInputGuardrail(lambda _: given[0]) for _ in given]
+        return [each.output for each in (await run_agent(desk, "go")).new_items if hasattr(each, "output")]
+
+    monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3)], [("refund", 4)]])
+    assert (execute(body, [True], deploy), list(world.bank.values())) == (["frozen", "booked -4"], [-4])
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("told", ["hidden", "booked 3"])
+def test_a_cut_turn_has_the_result_that_a_guardrail_has_released(told, monkeypatch):
+    verdicts = agents.ToolGuardrailFunctionOutput
+    given = verdicts.reject_content("hidden") if told == "hidden" else verdicts.allow()
+
+    async def body(agent):
+        desk, session = bot(), TallystickSessions(agent.client).session("ann")
+        desk.tools[0].tool_output_guardrails = [agents.ToolOutputGuardrail(lambda _: given)]
+        await agent.first(turn=run_agent(desk, "go", session=session), late=agent.sleep(60))
+        return [each["output"] for each in await session.get_items() if "output" in each]
+
+    monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3), ("refund", 4)]])
+    assert (execute(body)[0], PROGRAM["warnings"]) == (told, ())
 
 
 @pytest.mark.long(keep=1)

@@ -415,9 +415,10 @@ class DurableCopies:
             return {"output": plain, "verdicts": verdicts}
 
         place, chosen = self._places[context.tool_call_id], _parsed(arguments)
-        if self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
-            return REFUSED
-        if (refusal := self._hidden.refusal(place)) is not None:
+        refusal = self._hidden.refusal(place)
+        if refusal is None and self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
+            refusal = REFUSED
+        if refusal is not None:
             self._keep_call(place, context.tool_call)(refusal)
             return refusal  # The guardrail that has refused this call would now admit it.
         with suppress(json.JSONDecodeError):  # The tool reports that to the model.
@@ -442,6 +443,7 @@ class DurableCopies:
             context.usage.add(skipped := deserialize_usage(stored["usage"]))
             tally(context.usage, skipped)
         if not tool.tool_output_guardrails and (text := self._hidden.replacement(place)) is not None:
+            set_output(text)
             return text  # A deploy has removed the guardrail.
         if "final" in stored:
             return TypeAdapter(final_type or Any).validate_json(json.dumps(stored["final"]))
@@ -482,6 +484,7 @@ class DurableCopies:
         elif verdict.behavior["type"] != "allow" or at + 1 < len(guardrails):
             return verdict
         text = self._hidden.replacement(place)
+        self._keep_call(place, data.context.tool_call)(data.output if text is None else text)
         return verdict if text is None else ToolGuardrailFunctionOutput.reject_content(text, verdict.output_info)
 
     async def _approve(self, tool: FunctionTool, data: agents.ToolInputGuardrailData) -> ToolGuardrailFunctionOutput:

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
-from agents import InputGuardrailResult, InputGuardrailTripwireTriggered
+from agents import InputGuardrailResult, InputGuardrailTripwireTriggered, UserError
 
+T = TypeVar("T")
 _Run: TypeAlias = Callable[..., Awaitable[InputGuardrailResult]]
 
 
@@ -44,6 +45,15 @@ class InputVerdicts:
             await self._decided.wait()
         if self._objection:
             raise self._objection
+
+    async def unwrapping(self, work: Awaitable[T]) -> T:
+        """Await the SDK's run. If `wait` has raised a guardrail's error in a tool, the SDK would blame that tool."""
+        try:
+            return await work
+        except UserError as error:
+            if self._objection is None or error.__cause__ is not self._objection:
+                raise
+        raise self._objection
 
     def _decide(self, objection: BaseException | None) -> None:
         if not self._decided.is_set():  # After an objection, the SDK cancels the other guardrails.

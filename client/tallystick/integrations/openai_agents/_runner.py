@@ -137,7 +137,8 @@ async def _run(
         if (session := options.get("session")) is not None:
             session = options["session"] = TurnSession(session, copies.loop, options.get("context"))
         try:
-            result = await copies.loop.run(run(copies.agent(agent), prompt, **options))
+            work = run(copies.agent(agent), prompt, **options)
+            result = await copies.loop.run(copies.input_verdicts.unwrapping(work))
             await copies.release_text(result.final_output)
             if session is not None:
                 await session.store()
