@@ -188,6 +188,26 @@ def test_a_replay_does_not_reveal_a_result_that_a_hook_has_hidden(first, later):
     assert (told, PROGRAM["warnings"]) == ("{'card': 'hidden'}" if first == "edits" else "hidden", ())
 
 
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize("later", ["passes", "rewords", "asks"])
+@pytest.mark.parametrize("first", [ModelRetry, SkipToolExecution])
+def test_a_replay_keeps_what_the_model_got_for_a_call_that_was_not_made(first, later, monkeypatch):
+    async def check(_ctx, *, call, args, **_):
+        if call.tool_name == "pay" and (not deployed or later == "rewords"):
+            raise first("no" if deployed else "frozen")
+        return args
+
+    async def body(_agent):
+        tools = [Tool(pay, requires_approval=bool(deployed) and later == "asks"), Tool(refund, requires_approval=True)]
+        capabilities = [Hooks(before_tool_execute=check), TallystickDurability()]
+        result = await Agent(bot().model, name="bot", tools=tools, capabilities=capabilities).run("go")
+        return result.all_messages()[2].parts[0].content
+
+    deployed = []
+    monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3)], [("refund", 4)]])
+    assert (execute(body, [True], lambda: deployed.append(True)), list(world.bank.values())) == ("frozen", [-4])
+
+
 def test_a_retry_asks_the_agent_of_a_validator_about_its_new_reply():
     def judge(said, _):
         return ModelResponse([TextPart(f"judged {said[0].parts[0].content}")])

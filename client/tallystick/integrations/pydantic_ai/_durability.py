@@ -75,7 +75,7 @@ from tallystick.integrations.pydantic_ai._checks import (
     watch_validators,
 )
 from tallystick.integrations.pydantic_ai._cut_turns import has_cuts, last_cut
-from tallystick.integrations.pydantic_ai._hooked_results import keep_hooked_results
+from tallystick.integrations.pydantic_ai._hooked_results import keep_hooked_results, keep_refusals
 from tallystick.integrations.pydantic_ai._inserted_turns import note_turn
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn, Outcome
@@ -150,9 +150,10 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     nested object. An object that could be any of several classes in a union gets the new values, also with a warning.
     If the tool no longer takes an approved argument, the run fails.
 
-    If a hook has replaced or rejected a tool's result, a replay gives the model what it got the first time, even if
-    that hook now decides otherwise. This doesn't hold if the results for one reply exceed 200,000 characters.
-    A tool's `args_validator` is stored like a step, so no replay or retry asks it again about a call that has passed.
+    If a hook has refused or skipped a tool call, or has replaced or rejected its result, a replay gives the model what
+    it got the first time, even if that hook now decides otherwise. This doesn't hold if the results for one reply
+    exceed 200,000 characters. A tool's `args_validator` is stored like a step, so no replay or retry asks it again
+    about a call that has passed.
 
     To choose the threads for the tools of a `DynamicToolset`, use `UseThreadExecutor`. To notice a subagent without an
     adapter, this one uses `capture_run_messages`. So capture a subagent's messages yourself only inside its tool. A
@@ -351,6 +352,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         if running:
             await _follow_text(running, node, ctx)
             if running.has_tool_calls and Agent.is_model_request_node(node):
+                keep_refusals(running.loop, node.request, running.tool_places, running.outcomes)
                 keep_hooked_results(running.loop, node.request, running.unhooked)
         return await super().before_node_run(ctx, node=node)
 
