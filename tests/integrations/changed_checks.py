@@ -44,6 +44,31 @@ async def with_cleanup(agent):
         await pay_by_hand()
 
 
+def after_kill_in_tool(turn, then):
+    """Kill the worker at the very start of a tool, and return `await then(run)` once a check refuses that tool.
+
+    `turn(agent, tool, rejects=...)` runs an agent that calls the tool.
+    """
+
+    async def pay(amount: int) -> str:
+        """Pay an amount."""
+        has_begun.set()
+        return await asyncio.sleep(60, f"booked {amount}")
+
+    async def scenario(cluster, client):
+        async with killed_afterwards(cluster, with_fallback):
+            run = await client.agent("ann").start(with_fallback)
+            await client.agent("ann").send("go on")
+            await has_begun.wait()
+        CODE["rejects"] = True
+        async with client.worker(with_fallback):
+            return await then(run)
+
+    has_begun = asyncio.Event()
+    CODE.update(turn=lambda agent, _check, rejects: turn(agent, pay, rejects=rejects), check="", rejects=False)
+    return simulate(scenario)
+
+
 class ChangedChecks:
     """A subclass has `turn(agent, check, rejects=...)`, which says "twice", and `conversation`.
 

@@ -9,6 +9,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
+from tests.integrations.changed_checks import after_kill_in_tool
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.loop_checks import PROGRAM, execute
 
@@ -67,6 +68,21 @@ def test_a_task_that_no_longer_calls_its_tool_leaves_a_warning(is_refused):
     calls = []
     execute(body, retries=1)
     assert ["had begun tool/pay" in each for each in PROGRAM["warnings"]] == [True] * is_refused
+
+
+def test_so_it_does_after_a_kill_at_the_start_of_that_tool():
+    async def turn(agent, pay, *, rejects):
+        async def guarded(_state):
+            if not rejects:
+                await tool(pay).ainvoke({"amount": 3})
+
+        await run_graph(agent, graph_of(guarded), HI)
+
+    async def warnings_of(run):
+        await run.result(timeout_s=60)
+        return (await run.info()).warnings
+
+    assert ["had begun tool/pay" in each for each in after_kill_in_tool(turn, warnings_of)] == [True]
 
 
 @pytest.mark.parametrize("is_strict", [False, True])

@@ -85,6 +85,8 @@ _NO_RETRY: Final = (
     "Its parallel tasks have taken the edges of two graphs, so a retry could run the nodes after them twice. Check "
     f"which effects have happened, and {SEND_AGAIN}"
 )
+_THREAD_WAITS_S: Final = 1.0
+"""How long a tool's thread waits for a note. The event loop that writes it may itself be waiting for that thread."""
 _NS: Final = "langgraph_checkpoint_ns"
 _TASK_IDS: Final = re.compile(r":[^|]*")
 _LAST_INPUT: Final[ContextVar[tuple[UUID, object] | None]] = ContextVar("tallystick_graph_input", default=None)
@@ -379,9 +381,23 @@ class GraphTasks(BaseCallbackHandler):
         identity = id_ if id_ and id_ not in task.asked_for else event.get("inputs") or input_str
         part = self._begin_call(run_id, event, f"tool/{serialized.get('name')}", identity, self._options.tool)
         part.is_silent = True
+        self._on_loop(partial(self._note_tool, task, part.label))
         if not part.is_in_step:
             self._on_loop(partial(self._add, "tool", task.task, label=part.label))
-        self._on_loop(partial(self._note_tool, task, part.label))
+            self._store_before_tool(run_id)
+
+    def _store_before_tool(self, run_id: UUID) -> None:
+        """Store that a tool begins before it can have an effect, since middleware may refuse it after a crash."""
+
+        async def store() -> None:
+            if running_loop() is self._run.loop:  # Otherwise, a blocking call has stopped the loop that would write.
+                await self._store_starts()
+
+        if running_loop() is self._run.loop:
+            self.held_starts[run_id] = store
+        else:
+            with suppress(TimeoutError):
+                self._run.submit(store()).result(_THREAD_WAITS_S)
 
     def _note_tool(self, task: Part, label: str) -> None:
         """Prepare the warning for a call that no later turn would know of if its graph stopped now."""
@@ -648,6 +664,7 @@ class GraphTasks(BaseCallbackHandler):
         """End a part. It is abandoned if its caller has ended without a cancel."""
         is_cancel = isinstance(error, asyncio.CancelledError)
         self._chains.pop(run_id, None)
+        self.held_starts.pop(run_id, None)
         if (part := self._open.pop(run_id, None)) is None:
             if self.permits and not is_cancel and self.permits.is_held_by_thread(run_id):
                 self._on_loop(partial(self.permits.end, run_id))
@@ -773,7 +790,7 @@ class GraphTasks(BaseCallbackHandler):
 
 
 class HoldingStarts(BaseCallbackHandler):
-    """Holds back a `@task` until its place is stored, and the graph's next tasks if the worker is stopping."""
+    """Holds back a `@task` or tool until its start is stored, and the graph's next tasks if the worker is stopping."""
 
     run_inline = raise_error = ignore_llm = ignore_chat_model = True
 
@@ -784,9 +801,15 @@ class HoldingStarts(BaseCallbackHandler):
     def ignore_chain(self) -> bool:
         return not self._tasks.held_starts  # Blocking code would make an event loop for each call.
 
+    @property
+    def ignore_agent(self) -> bool:
+        return self.ignore_chain
+
     async def on_chain_start(self, *_: Any, run_id: UUID, **_event: Any) -> None:
         if wait := self._tasks.held_starts.pop(run_id, None):
             await wait()
+
+    on_tool_start = on_chain_start
 
 
 class _FailingStarts(BaseCallbackHandler):
