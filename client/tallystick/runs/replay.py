@@ -585,7 +585,8 @@ class Replay:
                     change=(lambda: changes) if has_state else None,
                     cause="" if step.once_per else call.cause,
                     # The answer to a begin has the key, and shows whether the state in memory is still the newest.
-                    may_defer=not (step.once_per or step.takes_key or has_state or call.needs_origin),
+                    # A replay has to know that a tool has begun, since a guardrail may now refuse it.
+                    may_defer=not (step.once_per or step.takes_key or has_state or step.is_tool or call.needs_origin),
                     shown=step_call.given,
                 )
 

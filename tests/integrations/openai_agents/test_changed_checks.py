@@ -10,7 +10,7 @@ from agents.testing import ScriptedModel
 from openai.types.responses.response_output_item import McpApprovalRequest
 
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent, run_agent_streamed
-from tests.integrations.changed_checks import CODE, ChangedChecks, with_fallback
+from tests.integrations.changed_checks import CODE, ChangedChecks, after_kill_in_tool, with_fallback
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.openai_agents import test_durable
@@ -209,6 +209,16 @@ def test_a_guardrail_that_refuses_an_unfinished_call_holds_the_run(verdict, deci
     CODE.update(turn=turn, check="", rejects=False)
     assert simulate(scenario) == ("done: go", 1)
     assert list(world.bank.values()) == [3]
+
+
+def test_so_it_does_after_a_kill_at_the_start_of_that_call(monkeypatch):
+    async def turn(_agent, pay, *, rejects):
+        verdicts = agents.ToolGuardrailFunctionOutput
+        guardrail = agents.ToolInputGuardrail(lambda _: verdicts.reject_content("no") if rejects else verdicts.allow())
+        return await answer(bot().clone(tools=[agents.function_tool(pay, tool_input_guardrails=[guardrail])]))
+
+    monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3)]])
+    assert "now refuses a call of 'pay'" in after_kill_in_tool(turn, is_held).detail
 
 
 @pytest.mark.long(keep=1)

@@ -8,7 +8,7 @@ from pydantic_ai.models.function import FunctionModel
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
-from tests.integrations.changed_checks import CHANGED, ChangedChecks
+from tests.integrations.changed_checks import CHANGED, ChangedChecks, after_kill_in_tool
 from tests.integrations.durable_scenario import SCRIPTS, pay, refund, shown_output, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.pydantic_ai import test_durable
@@ -206,6 +206,23 @@ def test_a_replay_keeps_what_the_model_got_for_a_call_that_was_not_made(first, l
     deployed = []
     monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3)], [("refund", 4)]])
     assert (execute(body, [True], lambda: deployed.append(True)), list(world.bank.values())) == ("frozen", [-4])
+
+
+def test_a_hook_cannot_refuse_a_call_that_a_kill_has_interrupted_at_its_start(monkeypatch):
+    async def turn(_agent, pay, *, rejects):
+        async def check(_ctx, *, args, **_):
+            if rejects:
+                raise ModelRetry("no")
+            return args
+
+        capabilities = [Hooks(before_tool_execute=check), TallystickDurability()]
+        try:
+            return (await Agent(bot().model, name="bot", tools=[pay], capabilities=capabilities).run("go")).output
+        except tallystick.Invalid as error:
+            return str(error)
+
+    monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3)]])
+    assert "has begun a call of the tool 'pay'" in after_kill_in_tool(turn, lambda run: run.result(timeout_s=60))
 
 
 def test_a_retry_asks_the_agent_of_a_validator_about_its_new_reply():

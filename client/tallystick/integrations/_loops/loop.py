@@ -197,8 +197,8 @@ class Loop:
         note_unsaved = None
         if is_tool and self.scope and not self.has_begun(label, place):
             note_unsaved = partial(self.unsaved.add, self.description, label, first)
-        if is_tool:  # Without a limit, the begin of a call may be missing after a crash.
-            self._note_start(label, place, may_have_run=not retry.limit)
+        if is_tool:
+            self._note_start(label, place)
 
         async def attempt() -> Any:
             if name != first and (is_approved or (is_tool and end.is_made_again(first))):
@@ -206,9 +206,8 @@ class Loop:
                 warn_before_repeat(_scope())
             forget_ends_before_retry(outer)
             self.parallel_tools.attempt_begins(_scope())
-            if is_tool and retry.limit:
+            if is_tool:
                 self._may_have_run[str(place)] = True
-                await outer.run.replay.log.store_begin(_scope().inside)
             _scope().may_suspend = (may_suspend or is_tool) and outer.may_suspend
             if only_asks:  # The loop sees to this answer, and not a tool around it.
                 _scope().on_call = lambda _action: None
@@ -399,7 +398,7 @@ class Loop:
         is_waiting = not (self._may_have_run.get(str(place), True) or self._has_kept_calls())
         return NOT_MADE if is_waiting and is_cut_for_good(scope) else NO_RESULT
 
-    def _note_start(self, label: str, place: JSON, *, may_have_run: bool) -> None:
+    def _note_start(self, label: str, place: JSON, *, may_have_run: bool = False) -> None:
         self._names.add(name := self._first_name(label, place))
         is_stored = self.has_begun(label, place) or has_taken_key(_scope(), name)
         self._may_have_run[str(place)] = self._may_have_run.get(str(place)) or may_have_run or is_stored
@@ -491,14 +490,12 @@ class Loop:
         arguments: JSON,
         schema: Schema,
         *,
-        is_blocked: bool = False,
         is_hosted: bool = False,
         metadata: JSON = None,
     ) -> bool:
         """Ask a person whether a tool may be called. The step around the question ties its answer to this place.
 
         Args:
-            is_blocked: no earlier execution can have made the call, even if it had this approval.
             is_hosted: the model's provider makes the call, so it has no step.
             metadata: what the tool wants the person to know. It must be the same in each replay.
         """
@@ -537,8 +534,7 @@ class Loop:
             self._repeats.add(str(place))
         asked = self._stored(f"approval/{tool}", place)
         was_answered = bool(asked and asked.step and asked.step.is_completed)
-        stores_begin = bool(self.options and self.options.tool.limit) and not is_hosted
-        self._note_start(f"tool/{tool}", place, may_have_run=was_answered and not (is_blocked or stores_begin))
+        self._note_start(f"tool/{tool}", place, may_have_run=was_answered and is_hosted)
         call = partial(self.call, on_outcome=lambda answer: self._answers.update({str(place): answer}))
         answer = await call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True)
         if answer is True and not notes.get(BEGUN, key := _approval_key(name, shown)):

@@ -393,10 +393,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             return None
         loop, calls = _loop_of(self.name, ctx), {call.tool_call_id: call for call in requests.approvals}
         loop.tool_calls.check_reached(besides=[_place(ctx, key) for key in calls])
-        # Pydantic AI makes none of these calls until all have their answers.
-        is_blocked = any(loop.awaits_approval(_place(ctx, key), call.tool_name) for key, call in calls.items())
         shown = {key: _first_metadata(loop, ctx, call, requests.metadata.get(key)) for key, call in calls.items()}
-        asked = [_approve(loop, ctx, call, shown[key], is_blocked=is_blocked) for key, call in calls.items()]
+        asked = [_approve(loop, ctx, call, shown[key]) for key, call in calls.items()]
         if running := _RUNNING.get():
             running.tool_places |= {key: _place(ctx, key) for key in calls}
         approvals = dict(zip(calls, await asyncio.gather(*asked), strict=True))
@@ -591,11 +589,11 @@ def _first_metadata(loop: Loop, ctx: RunContext[Any], call: ToolCallPart, given:
 
 
 async def _approve(
-    loop: Loop, ctx: RunContext[Any], call: ToolCallPart, metadata: JSON, *, is_blocked: bool
+    loop: Loop, ctx: RunContext[Any], call: ToolCallPart, metadata: JSON
 ) -> bool | ToolApproved | ToolDenied:
     place, tool, arguments = _place(ctx, call.tool_call_id), call.tool_name, call.args_as_dict()
     schema = ctx.tools[tool].parameters_json_schema if tool in ctx.tools else {}
-    if not await loop.approve(place, tool, arguments, schema, is_blocked=is_blocked, metadata=metadata):
+    if not await loop.approve(place, tool, arguments, schema, metadata=metadata):
         text = loop.refusal_text(place)
         return False if text == DECLINED else ToolDenied(text)
     restored = loop.restored_arguments(place, tool, arguments, schema)
