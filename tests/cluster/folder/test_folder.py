@@ -176,25 +176,24 @@ with tallystick.sync.connect(sys.argv[1]) as client:
 
 
 def test_the_lease_of_a_killed_program_is_free_at_once(store: Store) -> None:
-    first = store.start(HOLD_LEASE)
+    hold_for_an_hour = HOLD_LEASE.replace("lease()", "lease(ttl_s=3600, wait_s=60)")
+    first = store.start(hold_for_an_hour)
     assert first.stdout is not None
     assert first.stdout.readline() == "held\n"
     with tallystick.sync.connect(store.folder) as client:
         agent = client.agent("payer")
         with pytest.raises(Conflict), agent.lease(wait_s=0.3):
             pass
-        second = store.start(HOLD_LEASE)  # waits for the first, and sees that it dies
+        second = store.start(hold_for_an_hour)  # waits for the first, and sees that it dies
         assert second.stdout is not None
         while not agent.describe_lease().is_held:
             time.sleep(0.01)
         first.kill()
-        killed_s = time.monotonic()
         assert second.stdout.readline() == "held\n"
         second.kill()
         second.wait()
         with agent.lease(wait_s=0) as lease:
             assert lease.epoch == 3
-        assert time.monotonic() - killed_s < 8  # the leases last 10 s
         with agent.lease(), pytest.raises(Conflict), client.agent("payer").lease(wait_s=0.3):
             pass  # a living holder in this program keeps its lease
 
