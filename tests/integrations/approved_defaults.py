@@ -37,7 +37,7 @@ class ApprovedDefaults:
         """Run the script "buy" with this tool, which needs an approval. Return the last result that the model got."""
         raise NotImplementedError
 
-    @pytest.mark.long(keep=2)
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize(
         ("versions", "shown", "paid"),
         [

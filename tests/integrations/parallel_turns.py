@@ -17,7 +17,7 @@ class ParallelTurns:
     async def with_deadline(self, agent, text, key, race="", **options):
         return await agent.first(race, turn=self.say(text, key=key, **options), late=agent.sleep(300, key=key))
 
-    @pytest.mark.long(keep=2)
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_nested", [False, True])
     @pytest.mark.parametrize("slow", ["race", "step", "turn"])
     @pytest.mark.parametrize("fast", ["race", "turn"])

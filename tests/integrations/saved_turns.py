@@ -37,7 +37,7 @@ class SavedTurns:
         """Run a turn of the agent's conversation, with the adapter's `options`."""
         raise NotImplementedError
 
-    @pytest.mark.long(keep=2)
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize(
         ("calls", "told"),
         [([("refund", 5)], ["not been made"]), ([("pay", 0), ("pay", 0)], ["may or may not", "not been made"])],

@@ -47,7 +47,7 @@ def test_chunks_are_the_bytes_in_their_bounds_however_they_are_fed(data: bytes, 
     assert chunks_of(data, pieces) == chunks
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("alphabet", ALPHABETS, ids=["bits", "dna", "hex", "json", "bytes"])
 @pytest.mark.parametrize("seed", [1, 2])

@@ -60,7 +60,7 @@ class History:
         return mutation
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_records_are_the_same_in_memory(seed: int) -> None:

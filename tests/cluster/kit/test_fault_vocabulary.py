@@ -351,7 +351,7 @@ def real():
     asyncio.run(cluster.__aexit__(None, None, None))
 
 
-@pytest.mark.long(keep=5)
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("function", SCENARIOS)
 async def test_on_real_nodes(real, function):
     await play(real, function)

@@ -39,7 +39,7 @@ def history(graph):
     ]
 
 
-@pytest.mark.long(keep=5)
+@pytest.mark.long(keep=3)
 @KINDS
 @STATES
 @pytest.mark.parametrize(("durability", "most"), [("async", 1), ("exit", 1), ("sync", 7)])

@@ -106,7 +106,7 @@ def delta_chat(saver, snapshot_frequency):
     return chain(saver, TypedDict("Chat", {"messages": Annotated[list, channel]}), model=model)
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("durability", ["async", "exit"])
 @pytest.mark.parametrize("snapshot_frequency", [5, 1000])
 async def test_a_delta_channel_has_the_messages_of_get_state(

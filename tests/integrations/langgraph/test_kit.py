@@ -48,7 +48,7 @@ def test_sqlite_fails_only_with_two_writers(tmp_path):
     )
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("kind", "scenario", "seen"),
     [

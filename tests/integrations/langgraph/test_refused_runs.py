@@ -62,7 +62,7 @@ def load_first(monkeypatch, saver, other_run):
     return lambda: go.set() or result.result()
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("durability", ["sync", "async", "exit"])
 @pytest.mark.parametrize("writes_first", [True, False])
 def test_the_answer_of_a_refused_run_is_nowhere(new_saver, monkeypatch, durability, writes_first):

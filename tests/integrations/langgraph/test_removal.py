@@ -77,7 +77,7 @@ def test_pruning_releases_the_payloads_of_old_values(saver, blocking_client):
     assert [each.references for each in blocking_client.payloads.list()] == [0]
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("durability", ["async", "exit"])
 @pytest.mark.parametrize("snapshot_frequency", [5, 1000])
 def test_pruning_keeps_the_ancestors_of_a_delta_channel(saver, snapshot_frequency, durability):

@@ -472,7 +472,7 @@ def sending(name):
     return builder.add_edge(START, "send").add_edge(START, "review").compile()
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("around", "old", "new"),
     [

@@ -436,7 +436,7 @@ def test_an_answer_is_checked_again_in_a_retry():
     assert outcome(job, answers=[yes_to(0), yes_to(1)]).result == [[1, True]]
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("kind", ["one function", "two functions", "objects", "two functions in a subgraph"])
 def test_tasks_never_swap_their_results_or_pay_again(kind):
     class Parcel:

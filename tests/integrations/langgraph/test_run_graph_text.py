@@ -71,7 +71,7 @@ def shown(graph, *, turns=1, messages=("hello",), **options):
     return "".join(PROGRAM["output"])
 
 
-@pytest.mark.long(keep=4)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("middleware", "text"),
     [

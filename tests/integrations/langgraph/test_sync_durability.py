@@ -122,7 +122,7 @@ else:
 """
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("kind", ["blocking", "async"])
 @pytest.mark.parametrize(("moment", "paid"), [("input", "paid later"), ("node", "paid"), ("subgraph", "paid")])
 def test_an_acknowledged_call_survives_a_kill(endpoints, namespace, saver, kind, moment, paid):

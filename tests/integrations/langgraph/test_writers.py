@@ -15,7 +15,7 @@ from tests.integrations.langgraph.graphs import chain, checkpoint_of, everything
 NODES = 3
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("durability", ["sync", "async", "exit"])
 @pytest.mark.parametrize("is_new", [True, False])
 @pytest.mark.parametrize("is_shared", [True, False])

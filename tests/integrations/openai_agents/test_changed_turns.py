@@ -46,7 +46,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("is_ours", [True, False])
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_session_gets_each_turn_once(change, is_ours):

@@ -14,7 +14,7 @@ class TestSession(ShiftedTurns):
         session = TallystickSessions(agent.client).session("ann")
         return (await run_agent(test_durable.bot(), text, session=session, key=key)).final_output
 
-    @pytest.mark.long(keep=2)
+    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_skipped", [True, False])
     @pytest.mark.parametrize("where", ["text", "function", "session"])
     def test_an_item_outside_the_prompt_gets_a_skipped_turn_only_with_a_warning(self, where, is_skipped):

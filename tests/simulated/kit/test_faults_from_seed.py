@@ -34,7 +34,7 @@ def harm(cluster):
     return [name for name, is_so in found.items() if is_so]
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "effect"),

@@ -97,7 +97,7 @@ async def count(agent):
         await asyncio.sleep(1)
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("has_own_lease", [False, True])
 @pytest.mark.parametrize("end", ["runs out", "another pause follows", "a write is undecided", "is released"])

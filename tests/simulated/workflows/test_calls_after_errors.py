@@ -659,7 +659,7 @@ async def works_on_items(agent, kind, in_step):
     await agent.ask("Anything else?", as_type=str)
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("kind", "in_step"), [*((each, False) for each in ITEMS), ("counted", True), ("ticket", True)])
 @simulated()
 async def test_each_item_ends_up_with_its_own_outcomes(cluster, client, kind, in_step):

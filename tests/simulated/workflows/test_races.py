@@ -275,7 +275,7 @@ def stop_at(monkeypatch, point):
     monkeypatch.setattr(AgentLog, "step", stopping)
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=2)
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("point", range(35))
 @pytest.mark.parametrize("program", [nested_races, races_in_a_step])
@@ -442,6 +442,7 @@ async def child(agent):
     return "done"
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("winner", ["answer", "message", "result", "timer"])

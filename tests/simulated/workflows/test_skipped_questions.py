@@ -54,7 +54,7 @@ async def answered(client, how, *, value=False, is_read=False):
     return run
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("repeats", [True, False])
 @pytest.mark.parametrize(("how", "is_read"), [("model", False), ("limit", False), ("limit", True), ("step", True)])
 @simulated()
@@ -98,7 +98,7 @@ def without_names_of_questions():
         yield
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("skips", [True, False])
 @pytest.mark.parametrize(("how", "is_read"), [("limit", False), ("limit", True), ("id", False), ("step", True)])
 @simulated()

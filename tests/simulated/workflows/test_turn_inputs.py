@@ -340,7 +340,7 @@ async def repeat_until_it_goes_on(run):
         await run.resolve("repeat", hold=info.hold)
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("failures", "options", "holds"),
     [
@@ -486,7 +486,7 @@ def with_one_key(old, new):
     return body
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("old", "new"), [("p", "cp"), ("pq", "cpq"), ("pq", "pcq"), ("pq", "qp"), ("cp", "p")])
 @pytest.mark.parametrize("rolls_back", [True, False])
 @simulated()

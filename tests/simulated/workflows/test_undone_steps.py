@@ -72,7 +72,7 @@ async def failed_run(client, *arguments):
     return run
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("cleanup", CLEANUPS)
 @pytest.mark.parametrize("error", ["of step", "own"])
 @pytest.mark.parametrize("place", ["workflow", "step"])
@@ -87,7 +87,7 @@ async def test_a_failed_run_has_stored_its_cleanup(cluster, client, caplog, plac
     assert ("called room after the error" in caplog.text) == (cleanup != "none")
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("cleanup", CLEANUPS)
 @pytest.mark.parametrize("error", ["own", "wrapped", "timeout"])
 @simulated()

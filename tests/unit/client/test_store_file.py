@@ -100,7 +100,7 @@ def test_a_wrong_key_changes_nothing(tmp_path, keys):
         assert box.entries() == entries
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("step", "is_back"), [*((step, False) for step in STEPS), ("synced", True)])
 def test_a_killed_conversion_keeps_the_entries(tmp_path, step, is_back):

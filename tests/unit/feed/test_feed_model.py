@@ -86,6 +86,7 @@ async def _publish(choice: random.Random, history: MemoryHistory, feed: Feed) ->
             await asyncio.sleep(0)
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("seed", range(12))
 async def test_each_wanted_event_once_and_in_order(seed: int) -> None:

@@ -79,7 +79,7 @@ def content(desk: Desk) -> JSON:
     return {name: value for name, value in shown.items() if value not in ({}, [], "", None, 0)}
 
 
-@pytest.mark.long(keep=12)
+@pytest.mark.long(keep=6)
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("seed", range(40))
 def test_undo_and_redo_give_exactly_what_was_there(seed: int) -> None:

@@ -109,7 +109,7 @@ def send_in_groups(node, rng, edits_by_writer):
             node.reopen()
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(20), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(20, 50))])
 def test_random_late_edits_have_the_effect_that_they_would_have_had_in_the_old_epoch(nodes, seed):

@@ -164,7 +164,7 @@ def test_a_worker_waits_for_one_that_is_not_quite_gone(tmp_path: Path) -> None:
     on_uvloop(scenario)
 
 
-@pytest.mark.long(keep=8)
+@pytest.mark.long(keep=4)
 @pytest.mark.slow
 @pytest.mark.parametrize("turns", range(24))
 def test_it_can_be_cancelled_wherever_its_worker_is_on_its_way(tmp_path: Path, turns: int) -> None:

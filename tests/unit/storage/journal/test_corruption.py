@@ -57,7 +57,7 @@ def put(files: MemoryFiles, path: Path, offset: int, byte: int) -> None:
     files.damage(path, lambda held: held.__setitem__(offset, byte))
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_opening_refuses_or_gives_what_was_acknowledged(change: str) -> None:

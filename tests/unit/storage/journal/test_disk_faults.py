@@ -292,7 +292,7 @@ def act(rng: random.Random, journal: Journal, model: Model, term: int) -> None:
     model.acknowledged()
 
 
-@pytest.mark.long(keep=25)
+@pytest.mark.long(keep=13)
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("holes", [False, True])
 @pytest.mark.parametrize("seed", range(20))
@@ -322,7 +322,7 @@ def test_power_cuts_lose_nothing_acknowledged(seed: int, holes: bool) -> None:
         model.check(journal)
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("encrypted", "seed"), [*((False, seed) for seed in range(6)), (True, 0), (True, 2)], indirect=["encrypted"]

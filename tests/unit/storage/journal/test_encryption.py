@@ -168,6 +168,7 @@ def test_new_entries_get_the_newest_key_beside_segments_with_others(files):
         read(files, NEW)
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.slow(keep=1)
 @WAYS
 @pytest.mark.parametrize("seed", range(4))

@@ -180,6 +180,7 @@ def test_a_full_disk_and_then_room(tmp_path: Path) -> None:
     reopened.close()
 
 
+@pytest.mark.long(keep=14)
 @pytest.mark.slow(keep=2)
 @PLACES
 @pytest.mark.parametrize("seed", range(12))
@@ -263,7 +264,7 @@ def test_whatever_is_removed_of_the_old_segments_and_in_whatever_order() -> None
             assert twin.paths() == [new]
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [lambda byte: byte ^ 1, lambda byte: byte ^ 0x80, lambda byte: byte ^ 0xFF])
 def test_a_void_segment_may_be_damaged(change: Callable[[int], int]) -> None:

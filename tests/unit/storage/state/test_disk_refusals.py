@@ -99,7 +99,7 @@ def test_a_full_quota_is_a_full_disk(disk: FailingDisk, folder: Path, call: str,
     assert found(disk, folder, "write", *rules) == "DiskFullError"
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("when", "rules"),
     [

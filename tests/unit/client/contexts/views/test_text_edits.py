@@ -59,7 +59,7 @@ def test_changes_of_different_words_are_both_made(before: str, ours: str, theirs
     assert merged(before, ours, theirs) == merged(before, theirs, ours) == both
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("vocabulary", [3, 50, 100_000])
 @pytest.mark.parametrize("words_a_line", [8, 100_000])
