@@ -91,7 +91,9 @@ class ChangedChecks:
         async def scenario(cluster, client):
             run = await self._wait_and_deploy(cluster, client, check, rejects=rejects)
             before = dict(world.bank), dict(world.begun)
-            assert not (await client.check_runs(with_fallback))[0].is_safe
+            [checked] = await client.check_runs(with_fallback)
+            assert not checked.is_safe
+            assert not checked.new_call.startswith(("agent/", "withdraw/", "output/"))
             async with client.worker(with_fallback):
                 detail = (await is_held(run)).detail
                 assert f"agent 'bot' {CHANGED}" in detail

@@ -23,7 +23,7 @@ from tallystick._rpc.older_nodes import needs_upgrade, upgrade_needed
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import is_of_program, is_unmarked_effect
+from tallystick.runs.changes.candidates import is_adapters_marker, is_of_program, is_unmarked_effect
 from tallystick.runs.changes.outdated_decisions import SKIPS_ANSWER
 from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP, WAITS
 from tallystick.runs.limits.limit_block import AROUND, entry_digest
@@ -248,6 +248,8 @@ class _DryExecution(Execution):
             problem = f"it continues {SKIPS_ANSWER}"
         if not problem and self._replay.outdated.has_changed_turn:
             problem = "a limit, a guardrail or a validator no longer ends one of its turns as it did before"
+        if problem and is_adapters_marker(new_call):
+            new_call = ""
         return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)
 
     async def _note_hold(self, call: Call, _passed: Sequence[StoredCall], problem: str) -> None:

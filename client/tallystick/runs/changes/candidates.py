@@ -237,6 +237,12 @@ def is_of_program(scope: Scope, label: str) -> bool:
     return not (is_of_agent or label in _OF_LIBRARY or label.startswith(("run.", CHILD, NOTE, *OF_ADAPTERS)))
 
 
+def is_adapters_marker(label: str) -> bool:
+    """Return whether a label belongs to a step that an adapter makes for itself, and that means nothing to a user."""
+    kind, _, rest = label.partition("/")
+    return kind in ("withdraw", "output") or (kind == "agent" and rest.endswith(("/end", "/finish", "/readmit")))
+
+
 def _is_alike(origin: Origin, call: Call) -> bool:
     if origin.module in call.twins:
         return False

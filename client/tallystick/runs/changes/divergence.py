@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import ADDRESSED, CANDIDATES, Candidates, repeat_key
+from tallystick.runs.changes.candidates import ADDRESSED, CANDIDATES, Candidates, is_adapters_marker, repeat_key
 from tallystick.runs.changes.mix_ups import MixUps, is_later_read
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin, Origins
@@ -302,7 +302,7 @@ class Divergence:
         """Describe a new effect, with all facts that help a person to judge whether it repeats a stored one."""
         difference, hint = _difference(call, passed[0])
         problem = f"it calls {call.label}{difference}, so that effect may happen twice{hint}"
-        if self.first_new not in ("", call.label) and not self.first_new.startswith(("withdraw/", "output/")):
+        if self.first_new not in ("", call.label) and not is_adapters_marker(self.first_new):
             problem += f". Its first new call was {self.first_new}, whose new result all later calls and cleanups get"
         if all(each.origin.has_other_tool_input(call.tool_input) for each in passed):
             problem += ". The model has chosen other arguments than before, so this may be a different call"
