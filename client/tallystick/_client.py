@@ -709,7 +709,8 @@ class Client:
         """Replay each open run with new code, and report whether deploying that code could repeat an effect.
 
         The check calls no step, takes no lease and writes nothing, so it needs only the right `read`. The code outside
-        steps does run. Each replay stops at its first new call or open wait.
+        steps does run. Each replay stops at its first new call or open wait. With Pydantic AI and the OpenAI Agents
+        SDK, it doesn't report that a tool no longer needs an approval, since an open question still decides its call.
 
         Example:
             for run in await client.check_runs(refund, remind):

@@ -71,8 +71,8 @@ def turn_warnings(values: Iterable[Mapping[str, Any]]) -> list[str]:
             turns.setdefault((each["turn"], each["who"]), set()).add(each["tool"])
     return [
         f"{who} stopped after it had asked for {', '.join(sorted(tools))}. Such a call may have taken effect, "
-        "but no later turn gets its result, so a model may ask again. Give the effect a step with once_per, or "
-        "remove the cause of the error and retry the run. A retry repeats the calls that were unfinished, or in a "
-        "graph their whole tasks"
+        "but no later turn gets its result, so a model may ask again. Give the effect a step with once_per. If the "
+        "run has failed, you can also remove the cause and retry it. A retry repeats the calls "
+        "that were unfinished, or in a graph their whole tasks"
         for (_, who), tools in turns.items()
     ]

@@ -40,7 +40,7 @@ class HiddenResults:
         return note.value["text"] if note else None
 
     def refuse(self, place: JSON, text: str) -> str:
-        """Do what `hide` does for a call that isn't made. If a retry replaces the reply, its calls are judged anew."""
+        """Do what `hide` does for a call that isn't made. If a retry replaces the reply, its calls are judged again."""
         return self.hide([self._loop.last_reply, place], text)
 
     def refusal(self, place: JSON) -> str | None:
