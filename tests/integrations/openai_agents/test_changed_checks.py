@@ -255,10 +255,10 @@ def test_a_replay_keeps_the_reason_for_a_refusal(later, monkeypatch):
 
 
 @pytest.mark.long(keep=1)
-@pytest.mark.parametrize("told", ["hidden", "booked 3"])
+@pytest.mark.parametrize("told", ["hidden", "booked 3", "hidden" * 40_000], ids=["hidden", "allowed", "too long"])
 def test_a_cut_turn_has_the_result_that_a_guardrail_has_released(told, monkeypatch):
     verdicts = agents.ToolGuardrailFunctionOutput
-    given = verdicts.reject_content("hidden") if told == "hidden" else verdicts.allow()
+    given = verdicts.allow() if told == "booked 3" else verdicts.reject_content(told)
 
     async def body(agent):
         desk, session = bot(), TallystickSessions(agent.client).session("ann")

@@ -479,11 +479,13 @@ class DurableCopies:
         else:
             verdict = await self._in_tool(guardrails[at].run(data))
         place = self._places[data.context.tool_call_id]
+        text: str | None
         if verdict.behavior["type"] == "reject_content":
-            self._hidden.hide(place, verdict.behavior["message"])
+            text = self._hidden.hide(place, verdict.behavior["message"])
         elif verdict.behavior["type"] != "allow" or at + 1 < len(guardrails):
             return verdict
-        text = self._hidden.replacement(place)
+        else:
+            text = self._hidden.replacement(place)
         self._keep_call(place, data.context.tool_call)(data.output if text is None else text)
         return verdict if text is None else ToolGuardrailFunctionOutput.reject_content(text, verdict.output_info)
 
