@@ -325,7 +325,7 @@ class GraphTasks(BaseCallbackHandler):
         return bool(new)
 
     async def _store_starts(self) -> None:
-        """Store the place of a `@task` before it can have an effect, since its key follows from that place."""
+        """Store the start of a `@task` or tool before it can have an effect. A task's key follows from its place."""
         with outside_runs(), self._execution.suspension.reaching_store():
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._run.replay.notes.write(), self._run.loop))
 
