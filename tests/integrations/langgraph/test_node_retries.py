@@ -1,16 +1,20 @@
 """Which errors of a graph's own code get another attempt, and what its checks may miss in that attempt."""
 
+import signal
 from contextlib import suppress
 
 import pytest
 from langchain_core.language_models import FakeListChatModel
+from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.changed_checks import after_kill_in_tool
 from tests.integrations.durable_scenario import simulate
+from tests.integrations.langgraph.forks import run_program
 from tests.integrations.loop_checks import PROGRAM, execute
 
 pytestmark = pytest.mark.slow
@@ -70,6 +74,35 @@ def test_a_task_that_no_longer_calls_its_tool_leaves_a_warning(is_refused):
     assert ["had begun tool/pay" in each for each in PROGRAM["warnings"]] == [True] * is_refused
 
 
+@pytest.mark.parametrize(("refused", "dropped"), [("b", "pay"), ("a", "mail"), ("c", "pay"), ("", "")])
+def test_so_it_does_if_its_other_calls_are_made_again(refused, dropped):
+    @tool
+    async def mail() -> str:
+        """Send the receipt."""
+        return "sent"
+
+    @tool
+    async def pay(is_last: bool) -> str:
+        """Pay, and lose the connection at the first attempt at the last call."""
+        if is_last and errors:
+            raise errors.pop()
+        return "paid"
+
+    async def guard(request, handler):
+        if request.tool_call["id"] == refused and not errors:
+            return ToolMessage("refused", tool_call_id=refused)
+        return await handler(request)
+
+    async def body(agent):
+        calls = [("a", "mail", {}), ("b", "pay", {"is_last": False}), ("c", "pay", {"is_last": True})]
+        reply = AIMessage("", tool_calls=[{"id": id_, "name": name, "args": args} for id_, name, args in calls])
+        await run_graph(agent, graph_of(ToolNode([mail, pay], awrap_tool_call=guard)), {"messages": [reply]})
+
+    errors = [ConnectionError()]
+    execute(body, retries=1)
+    assert [f"had begun tool/{dropped}" in each for each in PROGRAM["warnings"]] == [True] * bool(dropped)
+
+
 def test_so_it_does_after_a_kill_at_the_start_of_that_tool():
     async def turn(agent, pay, *, rejects):
         async def guarded(_state):
@@ -83,6 +116,44 @@ def test_so_it_does_after_a_kill_at_the_start_of_that_tool():
         return (await run.info()).warnings
 
     assert ["had begun tool/pay" in each for each in after_kill_in_tool(turn, warnings_of)] == [True]
+
+
+KILLED_ON_A_THREAD = """
+import asyncio, os, signal, sys
+from langchain_core.tools import tool
+import tallystick
+from tallystick.integrations.langgraph import graph_tasks, run_graph
+from tests.integrations.langgraph.test_node_retries import HI, graph_of
+
+graph_tasks._THREAD_WAITS_S = 60  # A busy machine may need more than a second for the write.
+
+@tool
+def pay() -> str:
+    "Pay."
+    os.kill(os.getpid(), signal.SIGKILL)
+
+def guarded(_state):
+    if sys.argv[2] == "allows":
+        pay.invoke({})
+
+@tallystick.workflow(name="guarded")
+async def turn(agent):
+    await run_graph(agent, graph_of(guarded), HI)
+
+async def main():
+    async with tallystick.connect(sys.argv[1]) as client:
+        await client.agent("ann").run(turn)
+        print((await client.agent("ann").get_run((await anext(client.runs())).id).info()).warnings, flush=True)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.long
+def test_so_it_does_for_a_tool_on_a_thread(tmp_path):
+    assert run_program(KILLED_ON_A_THREAD, str(tmp_path), "allows") == (-signal.SIGKILL, "")
+    code, output = run_program(KILLED_ON_A_THREAD, str(tmp_path), "refuses")
+    assert (code, output.count("had begun tool/pay")) == (0, 1)
 
 
 @pytest.mark.parametrize("is_strict", [False, True])

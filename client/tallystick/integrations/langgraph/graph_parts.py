@@ -28,6 +28,7 @@ class Part:
         inner: the calls that it has begun.
         runner: the asyncio task that executes it, unless it is on a thread or has failed.
         asked_for: the ids of the tool calls that its own model calls have returned.
+        tool_calls: by the label of each tool that a task has called, the ids of those calls.
         refused_calls: the warnings that are due if it succeeds although Tallystick has refused its calls.
         failed_subgraphs: the `ns` of each graph that this task has invoked and that has ended with an error.
         used: what a model has reported so far, until its complete reply is counted.
@@ -53,7 +54,6 @@ class Part:
     is_in_step: bool = False
     is_silent: bool = False
     has_tokens: bool = False
-    has_tools: bool = False
     has_used_key: bool = False
     has_results: bool = False
     has_raised: bool = False
@@ -67,6 +67,7 @@ class Part:
     results: dict[Part, object] = field(default_factory=dict)
     runner: asyncio.Task[Any] | None = None
     asked_for: set[str] = field(default_factory=set)
+    tool_calls: dict[str, set[str]] = field(default_factory=dict)
     timer: asyncio.TimerHandle | None = None
     inner: list[UUID] = field(default_factory=list)
 

@@ -61,6 +61,7 @@ from tallystick.integrations.langgraph.graph_shape import (
 )
 from tallystick.integrations.langgraph.graph_streams import note_unparsed, stream_error
 from tallystick.integrations.langgraph.graph_text import GraphText
+from tallystick.integrations.langgraph.graph_tools import forget_begun_tools, note_begun_tool, warn_of_dropped_tools
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT, is_asked_per_call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
@@ -196,7 +197,7 @@ class GraphTasks(BaseCallbackHandler):
                 raise
             # A callback can raise an error only at the start of a call, so a fallback needs another invocation.
             for late in self._late:
-                if self._parts.get(late.ns, late).has_tools:  # That would repeat them.
+                if self._parts.get(late.ns, late).tool_calls:  # That would repeat them.
                     error = late.timeout_error()
                     self.failed[id(error)] = (error, late)
                     raise error from None
@@ -264,7 +265,7 @@ class GraphTasks(BaseCallbackHandler):
                 label = f"tool/{value.get('name')}"
                 name = call_name(self._run.name, label, call_digest(label, name, _json(value.get("tool_call_id"))), 1)
             if self.answers.warn_if_too_late(name, label):  # That warning also covers a tool that is then declined.
-                self._run.replay.notes.withdraw(filter(None, [self._note("tool", part.task)]))
+                forget_begun_tools(self._run.replay.notes, part)
 
     def _check_function(self, run_id: UUID, task: Part, label: str, number: int) -> None:
         """Check the name of a `@task` that really starts. At another place, it would be repeated with a new key."""
@@ -376,14 +377,15 @@ class GraphTasks(BaseCallbackHandler):
 
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **event: Any) -> None:
         task, id_ = self._parts.get(self._caller(event)[0].ns, self._root), event.get("tool_call_id")
-        task.has_tools, task.retry = True, self._options.tool  # A retry of the task would repeat the tool.
         # A task that has called the model itself gets other ids when it runs again.
-        identity = id_ if id_ and id_ not in task.asked_for else event.get("inputs") or input_str
-        part = self._begin_call(run_id, event, f"tool/{serialized.get('name')}", identity, self._options.tool)
+        label, call_id = f"tool/{serialized.get('name')}", id_ if id_ and id_ not in task.asked_for else ""
+        task.tool_calls.setdefault(label, set()).add(call_id)
+        task.retry = self._options.tool  # A retry of the task would repeat the tool.
+        part = self._begin_call(run_id, event, label, call_id or event.get("inputs") or input_str, self._options.tool)
         part.is_silent = True
-        self._on_loop(partial(self._note_tool, task, part.label))
+        self._on_loop(partial(self._note_tool, task, label))
         if not part.is_in_step:
-            self._on_loop(partial(self._add, "tool", task.task, label=part.label))
+            self._on_loop(partial(note_begun_tool, self._run.replay.notes, task, label, call_id))
             self._store_before_tool(run_id)
 
     def _store_before_tool(self, run_id: UUID) -> None:
@@ -408,19 +410,6 @@ class GraphTasks(BaseCallbackHandler):
         else:
             return
         write_notes_soon(self._root.scope)
-
-    def _check_dropped_tool(self, task: Part) -> None:
-        """Warn if a task finishes without the tool that an earlier attempt has begun, as when a guard refuses it."""
-        if (note := self._note("tool", task.scope.inside)) is None:
-            return
-        if not task.has_tools:
-            self._run.replay.notes.warn(
-                f"{task.label} had begun {note.value['label']}, but has now finished without calling it, so the model "
-                "may get a refusal although that call has taken effect. Check its effect. If middleware "
-                "decides about the call, compute what it depends on in a step"
-            )
-        if not note.was_sent:  # A finished task doesn't run again, so this saves a write.
-            self._run.replay.notes.drop([note])
 
     def _outermost(self, task: Part) -> Part:
         return self._parts.get(task.ns.partition("|")[0], task)
@@ -702,7 +691,8 @@ class GraphTasks(BaseCallbackHandler):
                 for ns in sorted(part.failed_subgraphs):
                     self._unsaved(self._outermost(part).task).abandon(ns)
                 self._unsaved(scope.inside).withdraw()
-                self._check_dropped_tool(part)
+                if not part.request:  # It is a task.
+                    warn_of_dropped_tools(self._run.replay.notes, part)
             # A thread reports the end of its call, except for a model's stream that nobody reads any longer.
             may_continue = is_cancel and not (is_abandoned and part.label == "model")
             if self.permits and not (may_continue and self.permits.is_held_by_thread(run_id)):
@@ -762,7 +752,7 @@ class GraphTasks(BaseCallbackHandler):
             self._on_loop(lambda: [self._add("result", each.scope.inside, seen=seen) for each in calls])
         if error is None and not part.is_in_step:
             self._parts.get(part.ns, part).has_results = True
-            if part.has_tools:
+            if part.tool_calls:
                 self.finished_with_tools.add(part.ns.rpartition(":")[2])
         if isinstance(error, GraphInterrupt | Suspended) and part.has_results:
             warn_once(
