@@ -399,8 +399,8 @@ class Loop:
         return NOT_MADE if is_waiting and is_cut_for_good(scope) else NO_RESULT
 
     def _note_start(self, label: str, place: JSON, *, may_have_run: bool = False) -> None:
-        self._names.add(name := self._first_name(label, place))
-        is_stored = self.has_begun(label, place) or has_taken_key(_scope(), name)
+        self._names.add(self._first_name(label, place))
+        is_stored = self.has_begun(label, place)
         self._may_have_run[str(place)] = self._may_have_run.get(str(place)) or may_have_run or is_stored
 
     def _stored(self, label: str, place: JSON) -> StoredCall | None:
