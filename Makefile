@@ -61,7 +61,7 @@ test-under-load: setup   ## the tests with real nodes ROUNDS times, while every 
 	$(BIN)/python -m tests.under_load $(or $(ROUNDS),3) $(or $(ONLY),tests/cluster tests/chaos tests/power)
 
 test-long: setup   ## the long tests alone: searches over seeds, every byte changed; or ONLY=workflows
-	$(if $(ONLY),$(SUBJECTS),$(BIN)/python -m pytest) -m long --timeout 900
+	$(if $(ONLY),$(SUBJECTS),$(BIN)/python -m pytest) -m long
 
 test-console: setup   ## the console in a browser, with real nodes; needs chromium
 	$(BIN)/python -m pytest -n0 -m '' tests/console

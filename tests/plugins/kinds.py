@@ -9,6 +9,7 @@ import pytest
 
 _WITH_PROCESSES = ("chaos", "cluster", "console", "deploy", "image", "integrations", "power")
 _QUICK_SIMULATED = ("tests/simulated/runs/", "tests/simulated/workflows/")
+_LONG_TEST_S = 900
 
 
 def has_processes(test_id):
@@ -27,6 +28,8 @@ def pytest_collection_modifyitems(items):
     _keep_cases(items, "long")
     _keep_cases(items, "slow")
     for item in items:
+        if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(_LONG_TEST_S))
         is_simulated = item.nodeid.startswith("tests/simulated/")
         if item.get_closest_marker("root") or (is_simulated and not item.nodeid.startswith(_QUICK_SIMULATED)):
             item.add_marker(pytest.mark.slow)

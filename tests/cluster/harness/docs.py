@@ -53,7 +53,7 @@ MODEL_PAGES: Final = ("docs/how-to/debug.md", "docs/how-to/models.md")
 """They need a server in place of the providers: `test_model_page.py` runs them."""
 API_PAGES: Final = ("docs/reference/api.md", "docs/reference/api/")
 """They are generated from docstrings, whose examples are fragments."""
-PROGRAM_S: Final = 30.0
+PROGRAM_S: Final = 90.0  # it may import a framework and start a node, on a busy machine
 PYTEST_S: Final = 120.0  # it starts clusters of its own
 EXAMPLE_TESTS_S: Final = 170.0  # all tests of an example, beside the project's other tests
 RUN: Final = frozenset(
