@@ -24,11 +24,12 @@ def is_smoke(test_id):
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` looks at the marks, and xdist at the groups
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
     _keep_cases(items, "long")
     _keep_cases(items, "slow")
+    has_timeout_flag = config.getoption("timeout") is not None  # A mark would override the flag.
     for item in items:
-        if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
+        if item.get_closest_marker("long") and not (has_timeout_flag or item.get_closest_marker("timeout")):
             item.add_marker(pytest.mark.timeout(_LONG_TEST_S))
         is_simulated = item.nodeid.startswith("tests/simulated/")
         if item.get_closest_marker("root") or (is_simulated and not item.nodeid.startswith(_QUICK_SIMULATED)):
