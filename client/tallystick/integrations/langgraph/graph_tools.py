@@ -32,8 +32,8 @@ def warn_of_dropped_tools(notes: Notes, task: Part) -> None:
         if (ids := task.tool_calls.get(label)) is None or (call_id and call_id not in ids):
             notes.warn(
                 f"{task.label} had begun {label}, but has now finished without that call, so the model may get a "
-                "refusal although the call has taken effect. Check its effect. If middleware decides about the call, "
-                "compute what it depends on in a step"
+                "refusal although the call may have taken effect. Check its effect. If middleware decides about the "
+                "call, compute what it depends on in a step"
             )
 
 
