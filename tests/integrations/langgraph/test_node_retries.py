@@ -11,7 +11,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 
 import tallystick
-from tallystick.integrations.langgraph import run_graph
+from tallystick.integrations.langgraph import graph_tools, run_graph
 from tests.integrations.changed_checks import after_kill_in_tool
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.langgraph.forks import run_program
@@ -74,8 +74,18 @@ def test_a_task_that_no_longer_calls_its_tool_leaves_a_warning(is_refused):
     assert ["had begun tool/pay" in each for each in PROGRAM["warnings"]] == [True] * is_refused
 
 
-@pytest.mark.parametrize(("refused", "dropped"), [("b", "pay"), ("a", "mail"), ("c", "pay"), ("", "")])
-def test_so_it_does_if_its_other_calls_are_made_again(refused, dropped):
+@pytest.mark.parametrize(
+    ("refused", "calls_with_ids", "dropped"),
+    [
+        ("b", 3, "pay"),
+        ("a", 3, "mail"),
+        ("c", 3, "pay"),
+        ("", 3, ""),
+        ("bc", 1, "pay"),  # Past its limit, the note still has the tools of the calls.
+        ("", 1, ""),
+    ],
+)
+def test_so_it_does_if_its_other_calls_are_made_again(refused, calls_with_ids, dropped, monkeypatch):
     @tool
     async def mail() -> str:
         """Send the receipt."""
@@ -89,8 +99,8 @@ def test_so_it_does_if_its_other_calls_are_made_again(refused, dropped):
         return "paid"
 
     async def guard(request, handler):
-        if request.tool_call["id"] == refused and not errors:
-            return ToolMessage("refused", tool_call_id=refused)
+        if (id_ := request.tool_call["id"]) in refused and not errors:
+            return ToolMessage("refused", tool_call_id=id_)
         return await handler(request)
 
     async def body(agent):
@@ -98,6 +108,7 @@ def test_so_it_does_if_its_other_calls_are_made_again(refused, dropped):
         reply = AIMessage("", tool_calls=[{"id": id_, "name": name, "args": args} for id_, name, args in calls])
         await run_graph(agent, graph_of(ToolNode([mail, pay], awrap_tool_call=guard)), {"messages": [reply]})
 
+    monkeypatch.setattr(graph_tools, "_CALLS_WITH_IDS", calls_with_ids)
     errors = [ConnectionError()]
     execute(body, retries=1)
     assert [f"had begun tool/{dropped}" in each for each in PROGRAM["warnings"]] == [True] * bool(dropped)
