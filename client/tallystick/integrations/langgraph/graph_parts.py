@@ -71,6 +71,11 @@ class Part:
     timer: asyncio.TimerHandle | None = None
     inner: list[UUID] = field(default_factory=list)
 
+    @property
+    def is_call(self) -> bool:
+        """Whether it is a call of a model or a tool, and not a task."""
+        return bool(self.request)
+
     def is_only_call(self) -> bool:
         """Return whether the tasks around it can run again without repeating a step, a model call or a tool call."""
         calls, part = 0, self.parent
@@ -84,7 +89,7 @@ class Part:
 
     def subgraphs(self) -> list[str]:
         """Return the `ns` of each subgraph around it."""
-        own = [] if self.request or self.is_function or "|" not in self.ns else [self.ns.rpartition("|")[0]]
+        own = [] if self.is_call or self.is_function or "|" not in self.ns else [self.ns.rpartition("|")[0]]
         return own + (self.parent.subgraphs() if self.parent else [])
 
     def check_waiting(self) -> None:

@@ -376,9 +376,11 @@ class GraphTasks(BaseCallbackHandler):
             )
 
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **event: Any) -> None:
-        task, id_ = self._parts.get(self._caller(event)[0].ns, self._root), event.get("tool_call_id")
-        # A task that has called the model itself gets other ids when it runs again.
-        label, call_id = f"tool/{serialized.get('name')}", id_ if id_ and id_ not in task.asked_for else ""
+        task = self._parts.get(self._caller(event)[0].ns, self._root)
+        label = f"tool/{serialized.get('name')}"
+        call_id = event.get("tool_call_id") or ""
+        if call_id in task.asked_for:  # A task that has called the model itself gets other ids when it runs again.
+            call_id = ""
         task.tool_calls.setdefault(label, set()).add(call_id)
         task.retry = self._options.tool  # A retry of the task would repeat the tool.
         part = self._begin_call(run_id, event, label, call_id or event.get("inputs") or input_str, self._options.tool)
@@ -617,7 +619,7 @@ class GraphTasks(BaseCallbackHandler):
         part.is_admitted = True
         if part.label == "model":
             note_open_call(part.scope, part.model, self._options)
-        if part.request and (timeout_s := part.retry.timeout_s):
+        if part.is_call and (timeout_s := part.retry.timeout_s):
             part.scope.clock = StepClock(timeout_s, set_left, stops_for_questions=True)
             set_left(timeout_s)
 
@@ -691,7 +693,7 @@ class GraphTasks(BaseCallbackHandler):
                 for ns in sorted(part.failed_subgraphs):
                     self._unsaved(self._outermost(part).task).abandon(ns)
                 self._unsaved(scope.inside).withdraw()
-                if not part.request:  # It is a task.
+                if not part.is_call:
                     warn_of_dropped_tools(self._run.replay.notes, part)
             # A thread reports the end of its call, except for a model's stream that nobody reads any longer.
             may_continue = is_cancel and not (is_abandoned and part.label == "model")
@@ -735,7 +737,7 @@ class GraphTasks(BaseCallbackHandler):
         for warning in part.refused_calls if error is None else ():
             warn_once(warning)
         if part.parent and part.parent is not self._root:
-            if part.request and (refusal := refusal_in(error)):
+            if part.is_call and (refusal := refusal_in(error)):
                 part.parent.refused_calls.append(f"{part.label} was refused, but its task continues: {refusal.message}")
                 part.refusal = part.refusal or (refusal if ends_turn(refusal) else None)
             part.parent.refusal = part.refusal or part.parent.refusal
@@ -745,7 +747,7 @@ class GraphTasks(BaseCallbackHandler):
         if part.is_function and part.parent:
             part.parent.has_uneven_tasks = any(each.parent is part.parent for each in [*self._open.values()])
         if isinstance(error, GraphInterrupt):
-            if part.parent and part.request:  # The tools beside an interrupted one haven't led to its question.
+            if part.parent and part.is_call:  # The tools beside an interrupted one haven't led to its question.
                 part.parent.has_asking_tool = True
             calls = [each for each in [*part.results] if each.label == "model" or not part.has_asking_tool]
             seen = [content_digest(part.results[each]) for each in calls]

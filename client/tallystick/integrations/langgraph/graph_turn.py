@@ -662,7 +662,7 @@ class _Turn:
         if id(error) not in tasks.failed:
             return False
         _, part = tasks.failed[id(error)]
-        if not (part.request or part.tool_calls or is_outage(error) or isinstance(error, TallystickError)):
+        if not (part.is_call or part.tool_calls or is_outage(error) or isinstance(error, TallystickError)):
             mark_futile(error)  # It may be a guardrail's refusal, which another attempt could turn into a pass.
         failures[part.task] += 1
         replay, call.label = self._scope.run.replay, part.label
