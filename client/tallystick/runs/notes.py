@@ -177,6 +177,11 @@ class Notes:
         if self.get(DIVERGED, key) is None:
             self.add(DIVERGED, key, {"new": "", "warning": warning})
 
+    def withdraw_warnings(self, notes: Iterable[Note]) -> None:
+        """Take warnings back. Their readers list only notes of that kind, so the withdrawal is one too."""
+        if names := self.drop(notes):
+            self.add(DIVERGED, digest_of([*names]), {"new": "", "names": names})
+
     async def write(self) -> None:
         """Store the notes that were added. A run calls this before it does anything that may depend on them."""
         if self._unwritten:

@@ -41,8 +41,7 @@ class UnsavedTurn:
         # If a person has let a renamed agent keep the calls of its earlier name, it answers for those too.
         kept = {each.value["stored"] for each in self._notes.of_kind(KEPT) if "stored" in each.value}
         former = [each for each in self._notes.of_kind(DIVERGED) if each.value.get("call") in kept] if kept else []
-        if names := self._notes.drop([*own, *former]):
-            self._notes.add(DIVERGED, digest_of([*names]), {"new": "", "names": names})
+        self._notes.withdraw_warnings([*own, *former])
 
     def first_note(self) -> Note | None:
         """Return the note of the turn's first tool call, unless the turn has finished or was saved."""

@@ -68,8 +68,7 @@ def is_other_turn(caller: Scope, own: Mapping[str, str], saved: Mapping[str, str
 def note_reached(caller: Scope, turn: Conversation) -> None:
     """Withdraw the warning about a saved turn whose place another one has taken, since the code still has both."""
     notes, own = caller.run.replay.notes, replies_in(turn.messages[turn.new_message_index :])
-    if names := notes.drop(filter(None, (notes.get(DIVERGED, _warning_key(key)) for key in own))):
-        notes.add(DIVERGED, digest_of([*names]), {"new": "", "names": names})  # Warnings are read from this kind.
+    notes.withdraw_warnings(filter(None, (notes.get(DIVERGED, _warning_key(key)) for key in own)))
 
 
 async def save_inserted(
