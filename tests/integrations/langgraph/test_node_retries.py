@@ -108,7 +108,7 @@ def test_so_it_does_if_its_other_calls_are_made_again(refused, calls_with_ids, d
         reply = AIMessage("", tool_calls=[{"id": id_, "name": name, "args": args} for id_, name, args in calls])
         await run_graph(agent, graph_of(ToolNode([mail, pay], awrap_tool_call=guard)), {"messages": [reply]})
 
-    monkeypatch.setattr(graph_tools, "_CALLS_WITH_IDS", calls_with_ids)
+    monkeypatch.setattr(graph_tools, "NOTED_EFFECTS", calls_with_ids)
     errors = [ConnectionError()]
     execute(body, retries=1)
     assert [f"had begun tool/{dropped}" in each for each in PROGRAM["warnings"]] == [True] * bool(dropped)

@@ -3,6 +3,7 @@
 import pytest
 from agents import Agent, Runner, function_tool, handoff
 
+from tests.integrations.dropped_effects import DroppedEffects
 from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.openai_agents.test_durable import answer, bot, calling, scripted
 from tests.integrations.tool_warnings import ToolWarnings
@@ -10,7 +11,7 @@ from tests.integrations.tool_warnings import ToolWarnings
 pytestmark = pytest.mark.slow
 
 
-class TestWarnings(ToolWarnings):
+class TestWarnings(ToolWarnings, DroppedEffects):
     async def call(self, tool, context=None, timeout_s=None, **options):
         bot = Agent(name="bot", model=calling(tool.__name__), tools=[function_tool(tool, timeout=timeout_s)])
         await answer(bot, context=context, **options)

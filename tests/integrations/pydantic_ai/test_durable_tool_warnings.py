@@ -5,6 +5,7 @@ from pydantic_ai import Agent, Tool
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickDurability
+from tests.integrations.dropped_effects import DroppedEffects
 from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.pydantic_ai.test_durable_made_defaults import sending
 from tests.integrations.tool_warnings import ToolWarnings
@@ -12,7 +13,7 @@ from tests.integrations.tool_warnings import ToolWarnings
 pytestmark = pytest.mark.slow
 
 
-class TestWarnings(ToolWarnings):
+class TestWarnings(ToolWarnings, DroppedEffects):
     async def call(self, tool, context=None, timeout_s=None, **options):
         await sending({}, tools=[tool], tool_timeout=timeout_s, **options).run("go", deps=context)
 

@@ -11,6 +11,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.call_names import place_digest
+from tallystick.integrations._loops.dropped_effects import Effects
 from tallystick.integrations._loops.missed_answers import MissedAnswers
 from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.ports import PortCheck
@@ -116,7 +117,7 @@ class ToolCalls:
 
 async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[object]]) -> object:
     """Make one attempt at a tool. Stop it before it acts without an answer, or repeats an effect with another key."""
-    answers, has_used_key = MissedAnswers(scope), False
+    answers, effects, has_used_key = MissedAnswers(scope), Effects(scope, tool), False
     refusal: Invalid | None = None
 
     def check(action: Action) -> None:
@@ -126,13 +127,19 @@ async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[obj
             has_used_key, refusal = True, check_first_key(scope, tool, is_own=action.name == scope.inside)
         if refusal:
             raise refusal
+        effects.add(action)
 
     await answers.load()
     scope.on_call = check
-    result = await body()
+    try:
+        result = await body()
+    except Exception as error:
+        effects.check_end(refusal or error)
+        raise
     if refusal:  # The tool or its framework has caught it.
         raise refusal
     answers.check_end(scope, tool)
+    effects.check_end(None)
     return result
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 from uuid import UUID
 
@@ -11,6 +12,7 @@ from langchain_core.messages import AIMessageChunk
 
 from tallystick.errors import Invalid, Refused
 from tallystick.integrations._loops.cut_calls import PartialUsage
+from tallystick.integrations._loops.dropped_effects import Effects
 from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope
@@ -29,6 +31,7 @@ class Part:
         runner: the asyncio task that executes it, unless it is on a thread or has failed.
         asked_for: the ids of the tool calls that its own model calls have returned.
         tool_calls: by the label of each tool that a task has called, the ids of those calls.
+        starts: the places of the subgraphs and `@task` calls that a task has started.
         refused_calls: the warnings that are due if it succeeds although Tallystick has refused its calls.
         failed_subgraphs: the `ns` of each graph that this task has invoked and that has ended with an error.
         used: what a model has reported so far, until its complete reply is counted.
@@ -68,8 +71,13 @@ class Part:
     runner: asyncio.Task[Any] | None = None
     asked_for: set[str] = field(default_factory=set)
     tool_calls: dict[str, set[str]] = field(default_factory=dict)
+    starts: set[str] = field(default_factory=set)
     timer: asyncio.TimerHandle | None = None
     inner: list[UUID] = field(default_factory=list)
+
+    @cached_property
+    def effects(self) -> Effects:
+        return Effects(self.scope, self.label)
 
     @property
     def is_call(self) -> bool:

@@ -61,7 +61,14 @@ from tallystick.integrations.langgraph.graph_shape import (
 )
 from tallystick.integrations.langgraph.graph_streams import note_unparsed, stream_error
 from tallystick.integrations.langgraph.graph_text import GraphText
-from tallystick.integrations.langgraph.graph_tools import forget_begun_tools, note_begun_tool, warn_of_dropped_tools
+from tallystick.integrations.langgraph.graph_tools import (
+    check_own_key,
+    forget_begun_tools,
+    is_shared_id,
+    note_begun_tool,
+    note_shared_ids,
+    warn_of_dropped_tools,
+)
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT, is_asked_per_call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
@@ -216,6 +223,7 @@ class GraphTasks(BaseCallbackHandler):
         if run_id in self._chains:
             self._parts[run_id].check_waiting()
             self._subgraphs[run_id] = ns
+        task.starts.add(ns)
         self._check_order(task, start := Start(digest_of(["subgraph", task.ns]), ns, content_digest(given)))
         if found and self._order.has_changed(start) and self._execution.is_strict and task.has_reply():
             task.refusal = Invalid(
@@ -255,6 +263,7 @@ class GraphTasks(BaseCallbackHandler):
         if task := self._parts.get(self._caller({})[0].ns):
             calls = self._arguments.setdefault(task.ns, [])
             calls.append(Start(digest_of(["arguments", task.ns]), str(len(calls)), content_digest(given)))
+            task.starts.add(calls[-1].place)
             self._check_order(task, calls[-1])
 
     def check_new_interrupt(self, interrupt_id: str, value: Any) -> None:
@@ -265,7 +274,7 @@ class GraphTasks(BaseCallbackHandler):
                 label = f"tool/{value.get('name')}"
                 name = call_name(self._run.name, label, call_digest(label, name, _json(value.get("tool_call_id"))), 1)
             if self.answers.warn_if_too_late(name, label):  # That warning also covers a tool that is then declined.
-                forget_begun_tools(self._run.replay.notes, part)
+                forget_begun_tools(part)
 
     def _check_function(self, run_id: UUID, task: Part, label: str, number: int) -> None:
         """Check the name of a `@task` that really starts. At another place, it would be repeated with a new key."""
@@ -309,10 +318,12 @@ class GraphTasks(BaseCallbackHandler):
         if uses_key and action.name.startswith(self._run.name):  # With `once_per`, the key is the same in each turn.
             task.refusal = task.refusal or self._on_key(part.label, action.label)
         if uses_key and not (part.has_used_key or task.refusal):
-            part.has_used_key = True
-            task.refusal = check_first_key(part.scope, part.label, is_own=action.name == part.scope.inside)
+            part.has_used_key, is_own = True, action.name == part.scope.inside
+            task.refusal = check_own_key(task, part) if is_own and part.is_call else None
+            task.refusal = task.refusal or check_first_key(part.scope, part.label, is_own=is_own)
         if task.refusal:
             raise task.refusal
+        part.effects.add(action)
 
     def _check_end(self, run_id: UUID) -> None:
         if (part := self._open.get(run_id)) and (part.refusal or self.answers.lacks_interrupt(part.task)):
@@ -379,7 +390,8 @@ class GraphTasks(BaseCallbackHandler):
         task = self._parts.get(self._caller(event)[0].ns, self._root)
         label = f"tool/{serialized.get('name')}"
         call_id = event.get("tool_call_id") or ""
-        if call_id in task.asked_for:  # A task that has called the model itself gets other ids when it runs again.
+        # A task that has called the model itself gets other ids when it runs again.
+        if call_id in task.asked_for or is_shared_id(task.scope, call_id):
             call_id = ""
         task.tool_calls.setdefault(label, set()).add(call_id)
         task.retry = self._options.tool  # A retry of the task would repeat the tool.
@@ -387,7 +399,7 @@ class GraphTasks(BaseCallbackHandler):
         part.is_silent = True
         self._on_loop(partial(self._note_tool, task, label))
         if not part.is_in_step:
-            self._on_loop(partial(note_begun_tool, self._run.replay.notes, task, label, call_id))
+            self._on_loop(partial(note_begun_tool, task, part, call_id, self._tasks_around(task)))
             self._store_before_tool(run_id)
 
     def _store_before_tool(self, run_id: UUID) -> None:
@@ -412,6 +424,10 @@ class GraphTasks(BaseCallbackHandler):
         else:
             return
         write_notes_soon(self._root.scope)
+
+    def _tasks_around(self, task: Part) -> list[Part]:
+        outer = task.parent and self._parts.get(task.parent.ns)
+        return [outer, *self._tasks_around(outer)] if outer else []
 
     def _outermost(self, task: Part) -> Part:
         return self._parts.get(task.ns.partition("|")[0], task)
@@ -452,8 +468,10 @@ class GraphTasks(BaseCallbackHandler):
             if part.has_tokens:
                 self._on_loop(partial(self._text.note, part.scope.inside, str(reply.text), part.ns))
             message = getattr(reply, "message", None)
+            if ids := [each["id"] for each in getattr(message, "tool_calls", ())]:
+                self._on_loop(partial(note_shared_ids, self._root.scope, ids))
             if not part.is_in_step and (task := self._parts.get(part.ns)):
-                task.asked_for.update(each["id"] for each in getattr(message, "tool_calls", ()))
+                task.asked_for.update(ids)
             used = getattr(message, "usage_metadata", None) or {}
             try:
                 with part.scope.entered():
@@ -694,7 +712,9 @@ class GraphTasks(BaseCallbackHandler):
                     self._unsaved(self._outermost(part).task).abandon(ns)
                 self._unsaved(scope.inside).withdraw()
                 if not part.is_call:
-                    warn_of_dropped_tools(self._run.replay.notes, part)
+                    warn_of_dropped_tools(part)
+            if isinstance(error, ParentCommand | None) or (has_failed and isinstance(error, Exception)):
+                part.effects.check_end(part.refusal or (error if has_failed else None))
             # A thread reports the end of its call, except for a model's stream that nobody reads any longer.
             may_continue = is_cancel and not (is_abandoned and part.label == "model")
             if self.permits and not (may_continue and self.permits.is_held_by_thread(run_id)):
@@ -858,4 +878,11 @@ def _tasks_in(scope: Scope) -> str:
 
 
 def _json(value: object) -> Any:
+    """Return a value as JSON. The sets in its dicts and lists are sorted, since each process has another order."""
+    if isinstance(value, set | frozenset):
+        return sorted(map(_json, value), key=repr)
+    if isinstance(value, dict):
+        value = {name: _json(each) for name, each in value.items()}
+    elif isinstance(value, list | tuple):
+        value = [*map(_json, value)]
     return to_jsonable_python(value, bytes_mode="base64", fallback=lambda other: type(other).__name__)

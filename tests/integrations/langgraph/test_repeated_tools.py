@@ -1,0 +1,161 @@
+"""A task's next attempt makes other tool calls than the one before."""
+
+import asyncio
+from typing import Annotated
+
+import pytest
+from langchain_core.language_models import GenericFakeChatModel
+from langchain_core.messages import AIMessage
+from langchain_core.tools import tool
+from langgraph.func import task
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
+from pydantic import Field
+
+import tallystick
+from tallystick.integrations.langgraph import run_graph
+from tests.integrations.dropped_effects import ATTEMPTS, DROPPED, DroppedEffects
+from tests.integrations.durable_scenario import simulate, world
+from tests.integrations.langgraph.test_node_retries import HI, graph_of
+from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed
+from tests.simulated.workflows.harness import has_status
+
+pytestmark = pytest.mark.slow
+
+
+@tool
+async def pay(order: int) -> str:
+    """Pay an order, at a bank that ignores a key that it knows."""
+    world.bank.setdefault(tallystick.current_run().effect_key, order)
+    return "paid"
+
+
+def call_of(order, id_="a"):
+    return {"type": "tool_call", "id": id_, "name": "pay", "args": {"order": order}}
+
+
+def run_attempts(first, second):
+    """Run a node that loses its connection after `first()`, and awaits `second()` in its next attempt."""
+    attempts = []
+
+    async def node(_state):
+        attempts.append(1)
+        await (first if len(attempts) == 1 else second)()
+        if len(attempts) == 1:
+            raise ConnectionError
+
+    async def body(agent):
+        await run_graph(agent, graph_of(node), HI, **ATTEMPTS)
+
+    return body
+
+
+class TestDroppedEffects(DroppedEffects):
+    async def call(self, function, **options):
+        reply = AIMessage("", tool_calls=[{"id": "a", "name": function.__name__, "args": {}}])
+        graph = graph_of(ToolNode([tool(function)]))
+        await run_graph(tallystick.current_run().agent, graph, {"messages": [reply]}, **options)
+
+
+def test_a_schema_that_now_refuses_a_call_which_has_paid_gives_a_warning():
+    async def body(agent):
+        @tool
+        async def pay(order: Annotated[int, Field(le=0 if world.bank else 9)]) -> str:
+            """Pay, and lose the connection."""
+            await pay_in_step(order)
+            raise ConnectionError
+
+        await run_graph(agent, graph_of(ToolNode([pay])), {"messages": [AIMessage("", tool_calls=[call_of(1)])]})
+
+    execute(body, retries=1)
+    assert [DROPPED in each for each in PROGRAM["warnings"]] == [True]
+
+
+@pytest.mark.parametrize("is_skipped", [True, False])
+@pytest.mark.parametrize("place", ["subgraph", "task", "step"])
+def test_a_node_that_skips_the_place_of_its_payment_gives_a_warning(place, is_skipped):
+    async def paying(_state=None):
+        await pay.ainvoke({"order": 1})
+
+    places = {"subgraph": lambda: graph_of(paying).ainvoke(HI), "task": task(paying), "step": lambda: pay_in_step(1)}
+    execute(run_attempts(places[place], (lambda: asyncio.sleep(0)) if is_skipped else places[place]))
+    begun = "task/node had begun " + ("an effect" if place == "step" else "tool/pay")
+    assert [begun in each for each in PROGRAM["warnings"]] == [True] * is_skipped
+    assert list(world.bank.values()) == [1]
+
+
+def test_a_warning_names_the_first_dropped_calls():
+    def first():
+        return asyncio.gather(*(pay.ainvoke(call_of(order, f"c{order}")) for order in range(6)))
+
+    execute(run_attempts(first, lambda: pay.ainvoke(call_of(0, "c0"))))
+    assert ["tool/pay (call 'c1', 'c2', 'c3' and 2 more)" in each for each in PROGRAM["warnings"]] == [True]
+
+
+def test_a_strict_run_fails_before_a_call_without_an_id_pays_with_a_new_key():
+    async def scenario(_cluster, client):
+        async with client.worker(replayed):
+            await has_status(run := await client.agent("ann").start(replayed), "failed")
+            assert "calls tool/pay with other arguments than before" in (await run.info()).error
+            assert list(world.bank.values()) == [1]
+            await run.retry()
+            await run.result(timeout_s=60)
+        return (await run.info()).warnings
+
+    PROGRAM["body"] = run_attempts(lambda: pay.ainvoke({"order": 1}), lambda: pay.ainvoke({"order": 2}))
+    assert ["had begun tool/pay" in each for each in simulate(scenario)] == [True]
+    assert list(world.bank.values()) == [1, 2]
+
+
+def test_but_it_may_follow_its_earlier_call_with_a_new_one():
+    async def second():
+        await pay.ainvoke({"order": 1})
+        await pay.ainvoke({"order": 2})
+
+    execute(run_attempts(lambda: pay.ainvoke({"order": 1}), second))
+    assert (list(world.bank.values()), PROGRAM["warnings"]) == ([1, 2], ())
+
+
+def test_a_call_with_an_id_keeps_its_key_and_warns_of_other_arguments():
+    execute(run_attempts(lambda: pay.ainvoke(call_of(1)), lambda: pay.ainvoke(call_of(2))))
+    assert list(world.bank.values()) == [1]
+    assert ["same effect_key but other arguments" in each for each in PROGRAM["warnings"]] == [True]
+
+
+def test_calls_that_share_an_id_keep_their_keys_in_any_order():
+    model = GenericFakeChatModel(
+        messages=iter([AIMessage("", tool_calls=[call_of(1), call_of(2)])]), disable_streaming=True
+    )
+
+    async def reply(state):
+        return {"messages": [await model.ainvoke(state["messages"])]}
+
+    async def tools(state):
+        first, second = state["messages"][-1].tool_calls
+        if not world.bank:
+            await pay.ainvoke(first)
+            raise ConnectionError
+        return {"messages": await asyncio.gather(pay.ainvoke(second), pay.ainvoke(first))}
+
+    async def body(agent):
+        graph = StateGraph(MessagesState).add_sequence([reply, tools]).add_edge(START, "reply").compile()
+        await run_graph(agent, graph, HI, **ATTEMPTS)
+
+    execute(body)
+    assert (list(world.bank.values()), PROGRAM["warnings"]) == ([1, 2], ())
+
+
+def test_the_order_of_a_set_does_not_identify_a_call():
+    order_of_insertion = [{0, 8}, {8, 0}]
+    assert [*order_of_insertion[0]] != [*order_of_insertion[1]]
+
+    @tool
+    async def pay_all(orders: set[int]) -> None:
+        """Pay several orders."""
+        world.bank[tallystick.current_run().effect_key] = sorted(orders)
+
+    def attempt():
+        return pay_all.ainvoke({"orders": order_of_insertion.pop()})
+
+    execute(run_attempts(attempt, attempt))
+    assert (list(world.bank.values()), PROGRAM["warnings"]) == ([[0, 8]], ())
