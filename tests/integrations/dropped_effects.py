@@ -23,8 +23,34 @@ async def in_inner_step(amount):
     await pay_in_step(amount)
 
 
+@tallystick.step(name="pay_once_per_amount", once_per="amount")
+async def with_once_per(amount, *, effect_key):
+    world.bank[effect_key] = amount
+
+
+async def with_message(amount):
+    await tallystick.current_run().agent.client.agent("bank").send(amount)
+    world.bank["message"] = amount
+
+
+@tallystick.step
+async def by_card(*, effect_key):
+    if not world.bank:
+        raise tallystick.GiveUp(ValueError("declined"))
+    world.bank[effect_key] = "card"
+
+
+@tallystick.step
+async def fail_slowly():
+    await asyncio.sleep(1)
+    raise tallystick.GiveUp(ValueError("not found"))
+
+
 class DroppedEffects:
     """A subclass has `call(tool, **options)`, which runs an agent that calls this tool once."""
+
+    async def call_subagent(self, tool):
+        await self.call(tool)
 
     def _warnings_of(self, pay):
         async def body(_agent):
@@ -35,7 +61,7 @@ class DroppedEffects:
         return [each for each in PROGRAM["warnings"] if "had begun" in each]
 
     @pytest.mark.long(keep=2)
-    @pytest.mark.parametrize("effect", [with_own_key, pay_in_step, in_inner_step])
+    @pytest.mark.parametrize("effect", [with_own_key, pay_in_step, in_inner_step, with_once_per, with_message])
     @pytest.mark.parametrize("guard", ["returns", "raises", "passes"])
     def test_a_guard_that_stops_a_tool_after_its_payment_gives_a_warning(self, effect, guard):
         async def pay() -> str:
@@ -115,3 +141,82 @@ class DroppedEffects:
             return "paid"
 
         assert (self._warnings_of(pay), list(world.bank.values())) == ([], [1])
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("first", "second"), [(with_own_key, pay_in_step), (pay_in_step, with_own_key)])
+    def test_another_effect_in_place_of_the_first_gives_a_warning(self, first, second):
+        async def pay() -> None:
+            """Pay in another way after a lost connection."""
+            await (second if world.bank else first)(5)
+            if len(world.bank) == 1:
+                raise ConnectionError
+
+        assert [DROPPED in each for each in self._warnings_of(pay)] == [True]
+
+    @pytest.mark.long
+    def test_so_does_a_skipped_subagent_that_has_paid(self):
+        async def inner() -> None:
+            """Pay."""
+            await with_own_key(5)
+
+        async def pay() -> None:
+            """Let a subagent pay, and lose the connection."""
+            if not world.bank:
+                await self.call_subagent(inner)
+                raise ConnectionError
+
+        assert len(self._warnings_of(pay)) == 1
+
+    @pytest.mark.long
+    def test_an_effect_beside_a_caught_error_is_not_missed(self):
+        attempts = []
+
+        async def twice():
+            await pay_in_step(1)
+            await pay_in_step(2)
+
+        async def pay() -> None:
+            """Pay beside a call that fails, and lose the connection the first time."""
+            with suppress(ValueError):
+                await asyncio.gather(fail_slowly(), twice())
+            attempts.append(1)
+            if len(attempts) == 1:
+                raise ConnectionError
+
+        assert (self._warnings_of(pay), list(world.bank.values())) == ([], [1, 2])
+
+    @pytest.mark.long(keep=2)
+    @pytest.mark.parametrize("fallback", [pay_in_step, with_own_key])
+    def test_a_call_is_not_made_again_beside_its_fallback(self, fallback):
+        attempts = []
+
+        async def pay() -> None:
+            """Pay by transfer if the card is declined, and lose the connection the first time."""
+            attempts.append(1)
+            try:
+                await by_card()
+            except ValueError:
+                await fallback("transfer")
+                if len(attempts) == 1:
+                    raise ConnectionError  # noqa: B904 - it is a new error, and doesn't wrap the card's
+
+        assert (self._warnings_of(pay), list(world.bank.values()), len(attempts)) == ([], ["transfer"], 2)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("is_undone", [True, False])
+    def test_an_attempt_after_a_cleanup_gives_one_warning(self, is_undone):
+        errors = [ConnectionError()]
+
+        async def pay() -> None:
+            """Pay, and give the money back after an error."""
+            await pay_in_step(5)
+            try:
+                if errors:
+                    raise errors.pop()
+            except ConnectionError:
+                if is_undone:
+                    await pay_in_step(-5)
+                raise
+
+        self._warnings_of(pay)
+        assert ["If that has undone earlier steps" in each for each in PROGRAM["warnings"]] == [True] * is_undone

@@ -30,7 +30,8 @@ class CurrentRun:
         id: The id of the run. For a run of a plain function, it is the prefix of the names of its steps.
         workflow: The name of the workflow, or "" for a run of a plain function.
         attempt: The number of the step's attempt, from 1. A workflow counts across restarts, and a plain run doesn't.
-            Outside a step, it is 1 plus the number of times that the workflow's run was retried.
+            Outside a step, it is 1 plus the number of times that the workflow's run was retried. The nodes and tools of
+            `run_graph` are no steps, so it doesn't count their attempts.
         scheduled: The time in UTC for which a schedule has started the run, or None if no schedule has. If several
             times were missed, it is the first of them.
     """
@@ -63,6 +64,11 @@ class CurrentRun:
         the parameter for payments and the like: only with it is the call stored before it begins, and only it lets a
         step with `once_per` be retried without asking a person.
 
+        If a framework's tool or a graph's node has read the key, and its next attempt ends without reading it, the
+        run gets a warning. So it does for a skipped step with a key or `once_per`, a message or a child. That can't
+        be noticed if the code reads the key above the check that now stops it, takes the key as a parameter, or was
+        killed before its event loop could store the read. So make such a check a step.
+
         Raises:
             Invalid: This is a run of a plain function, and the node is of version 0.3.0 or older. Or the caller is
                 a hook, a guardrail or an output function of a durable agent, and in no step. Or it is a tool of an
@@ -85,6 +91,7 @@ class CurrentRun:
         if (execution := execution_of(scope)) and execution.restore.concerns_run and not scope.run.has_ended:
             scope.run.loop.call_soon_threadsafe(execution.restore.key_is_taken, scope.inside)
         scope.has_read_key = True
+        scope.failures.count_work(1)  # In an `except` block, the key may be that of a fallback.
         return hashlib.sha256(
             "\n".join([scope.run.effect_seed, *scope.run.agent[:2], scope.identity]).encode()
         ).hexdigest()[:_KEY_CHARS]

@@ -10,11 +10,12 @@ from langchain_core.tools import tool
 from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
+from langgraph.types import RetryPolicy
 from pydantic import Field
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
-from tests.integrations.dropped_effects import ATTEMPTS, DROPPED, DroppedEffects
+from tests.integrations.dropped_effects import ATTEMPTS, DROPPED, DroppedEffects, with_own_key
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.test_node_retries import HI, graph_of
 from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed
@@ -32,6 +33,10 @@ async def pay(order: int) -> str:
 
 def call_of(order, id_="a"):
     return {"type": "tool_call", "id": id_, "name": "pay", "args": {"order": order}}
+
+
+def reply_calling(function):
+    return AIMessage("", tool_calls=[{"id": "a", "name": function.__name__, "args": {}}])
 
 
 def run_attempts(first, second):
@@ -52,9 +57,11 @@ def run_attempts(first, second):
 
 class TestDroppedEffects(DroppedEffects):
     async def call(self, function, **options):
-        reply = AIMessage("", tool_calls=[{"id": "a", "name": function.__name__, "args": {}}])
         graph = graph_of(ToolNode([tool(function)]))
-        await run_graph(tallystick.current_run().agent, graph, {"messages": [reply]}, **options)
+        await run_graph(tallystick.current_run().agent, graph, {"messages": [reply_calling(function)]}, **options)
+
+    async def call_subagent(self, function):
+        await graph_of(ToolNode([tool(function)])).ainvoke({"messages": [reply_calling(function)]})
 
 
 def test_a_schema_that_now_refuses_a_call_which_has_paid_gives_a_warning():
@@ -82,6 +89,22 @@ def test_a_node_that_skips_the_place_of_its_payment_gives_a_warning(place, is_sk
     begun = "task/node had begun " + ("an effect" if place == "step" else "tool/pay")
     assert [begun in each for each in PROGRAM["warnings"]] == [True] * is_skipped
     assert list(world.bank.values()) == [1]
+
+
+def test_so_does_one_that_skips_a_task_which_has_used_its_own_key():
+    execute(run_attempts(lambda: task(with_own_key)(1), lambda: asyncio.sleep(0)))
+    assert ["task/node had begun task/with_own_key" in each for each in PROGRAM["warnings"]] == [True]
+
+
+def test_the_run_has_a_warning_if_a_retry_of_langgraph_gives_a_task_a_new_key():
+    async def node(_state):
+        await task(with_own_key)(1)
+        if len(world.bank) == 1:
+            raise ConnectionError
+
+    graph = StateGraph(MessagesState).add_node(node, retry_policy=RetryPolicy()).add_edge(START, "node").compile()
+    execute(lambda agent: run_graph(agent, graph, {"messages": []}))
+    assert ["its effects get new keys" in each for each in PROGRAM["warnings"]] == [True]
 
 
 def test_a_warning_names_the_first_dropped_calls():

@@ -766,6 +766,28 @@ async def test_a_step_warns_if_its_next_attempt_repeats_a_call_that_an_effect_ha
     assert ["both the call and a fallback" in each for each in (await run.info()).warnings] == [True]
 
 
+@pytest.mark.parametrize("wraps", [False, True])
+@simulated()
+async def test_so_does_a_step_whose_own_key_may_have_been_that_of_a_fallback(cluster, client, wraps):
+    @tallystick.step(name="pays-with-own-key", attempts=2, retry_on=ValueError)
+    async def pays_with_own_key(*, effect_key):
+        try:
+            await by_keyed_way("card")
+        except ConnectionError as error:
+            mend("card")
+            if wraps:
+                raise ValueError from error
+            raise ValueError  # noqa: B904 - it stands for the error of a payment in this block
+
+    @tallystick.workflow(name="pays-with-own-key")
+    async def body(agent):
+        await pays_with_own_key()
+
+    async with client.worker(body):
+        await has_status(run := await client.agent("a").start(body), "done")
+    assert ["both the call and a fallback" in each for each in (await run.info()).warnings] == [True] * (not wraps)
+
+
 @tallystick.step(attempts=1)
 async def pays_only_once():
     with suppress(ConnectionError):

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import nullcontext
 from functools import cached_property, partial
 from itertools import count, takewhile
+from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -25,6 +26,9 @@ from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.runs.step_function import StepCall
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.execution import execution_of
+
+_EFFECTS: Final[dict[Scope, Effects]] = {}
+"""Those of the tools that are running."""
 
 
 class ToolCalls:
@@ -128,14 +132,20 @@ async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[obj
         if refusal:
             raise refusal
         effects.add(action)
+        for outer in around if action.uses_key else ():  # Their next attempts may skip this subagent.
+            outer.add(action)
 
     await answers.load()
+    around = [outer for each in scope.chain if (outer := _EFFECTS.get(each))]
+    _EFFECTS[scope] = effects
     scope.on_call = check
     try:
         result = await body()
     except Exception as error:
         effects.check_end(refusal or error)
         raise
+    finally:
+        del _EFFECTS[scope]
     if refusal:  # The tool or its framework has caught it.
         raise refusal
     answers.check_end(scope, tool)

@@ -8,7 +8,10 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import TallystickError
 from tallystick.integrations._loops.cut_calls import write_notes_soon
+from tallystick.integrations._loops.missed_answers import was_asked_too_late
 from tallystick.integrations._loops.moved_keys import first_key_note
+from tallystick.runs.changes.candidates import ADDRESSED
+from tallystick.runs.identity import CHILD, ONCE
 from tallystick.runs.notes import BEGUN, DIVERGED, Note, Notes
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_around
@@ -46,50 +49,57 @@ class NoteList:
 
 
 class Effects:
-    """The uses of effect keys in one attempt at a tool call or task, both its own key and those of its steps."""
+    """The effects of an attempt at a tool or task: its key, steps with keys or `once_per`, messages and children."""
 
     def __init__(self, scope: Scope, label: str) -> None:
         self._scope, self._label, self._notes = scope, label, scope.run.replay.notes
-        self._noted = NoteList(self._notes, ["effects", scope.inside])
+        self._noted = NoteList(self._notes, ["effects", scope.identity])
         self._names: set[str] = set()
+        first = first_key_note(scope, scope.identity)
+        self._first_own = [scope.identity] if first and first.value["is_own"] else []
+        """Has its own name if an earlier attempt began with its own key. Another note than the list says that."""
 
     def add(self, action: Action) -> None:
         """Take a call in the tool or task, or in one of its steps. Any thread may call this."""
-        scope = self._scope
+        scope, own = self._scope, self._scope.identity
         # A replay skips a finished step, so that step stands for the effects inside it.
         name = next((each.inside for each in action.scope.chain[len(scope.chain) :]), action.name)
-        if not action.uses_key or name in self._names:
+        name = own if name == scope.inside else name
+        is_effect = action.uses_key or action.name.startswith(ONCE) or action.label.startswith((*ADDRESSED, CHILD))
+        if name in self._names or not is_effect:
             return
         self._names.add(name)
-        is_optional = action.handling or contestants_around(action.scope) or not name.startswith(scope.run.name)
-        has_note = self._names == {scope.inside}  # `check_first_key` writes that one.
-        if not (is_optional or has_note or len(self._names) > NOTED_EFFECTS):
-            scope.run.loop.call_soon_threadsafe(self._note, name)
+        if self._names == {own}:  # `check_first_key` notes that.
+            return
+        names = [*self._first_own]  # This attempt may replace that note.
+        if not (action.handling or contestants_around(action.scope) or len(self._names) > NOTED_EFFECTS):
+            names.append(name)
+        scope.run.loop.call_soon_threadsafe(self._note, names)
 
     def check_end(self, error: BaseException | None) -> None:
         """Give the run a warning if this attempt has passed over an effect, or withdraw that of an earlier attempt."""
-        scope, key = self._scope, digest_of(["dropped effect", self._scope.inside])
-        if isinstance(error, TallystickError) or scope.asked_done:  # A refusal says so itself, and `done()` skips.
+        scope, key = self._scope, digest_of(["dropped effect", self._scope.identity])
+        has_other_message = isinstance(error, TallystickError) or was_asked_too_late(scope)
+        if has_other_message or scope.asked_done or scope.open_calls:  # Those calls may yet lead to the effect.
             return
         if not self._has_dropped():
             self._notes.withdraw_warnings(filter(None, [self._notes.get(DIVERGED, key)]))
             return
         warning = (
-            f"{self._label} had begun an effect in an earlier attempt, but has now ended before it, so the model may "
-            "get a refusal although that effect has happened. Check the effect. If a condition decides about it, "
-            "compute that condition in a step"
+            f"{self._label} had begun an effect in an earlier attempt, but has now ended without it. Its result may "
+            "deny that effect, or another effect may have happened beside it, so check both. If a condition decides "
+            "about the effect, compute that condition in a step"
         )
         self._notes.add_warning(key, warning)
         if error is None:  # Otherwise, the next attempt may still get there.
             warn_once(warning)
 
     def _has_dropped(self) -> bool:
-        scope, first = self._scope, first_key_note(self._scope, self._scope.inside)
-        if first and first.value["is_own"] and not self._names:
-            return True
-        missing = (digest_of(name) for (name,) in self._noted.values() if name not in self._names)
-        return any(each not in scope.asked and not self._notes.get(DIVERGED, each) for each in missing)
+        earlier = {*self._first_own, *(name for (name,) in self._noted.values())}
+        missing = map(digest_of, earlier - self._names)
+        return any(each not in self._scope.asked and not self._notes.get(DIVERGED, each) for each in missing)
 
-    def _note(self, name: str) -> None:
-        if self._noted.add(name):
-            write_notes_soon(self._scope)
+    def _note(self, names: list[str]) -> None:
+        for name in names:
+            if self._noted.add(name):
+                write_notes_soon(self._scope)

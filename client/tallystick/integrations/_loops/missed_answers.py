@@ -12,7 +12,7 @@ from tallystick.errors import Invalid, NotFound
 from tallystick.integrations._loops.moved_keys import has_taken_key
 from tallystick.runs.changes.lost_questions import find_answer
 from tallystick.runs.identity import ASK, ONCE
-from tallystick.runs.notes import BEGUN, WINNER
+from tallystick.runs.notes import BEGUN, DIVERGED, WINNER
 from tallystick.runs.races.contestants import contestants_around
 from tallystick.runs.scope import Action, Scope
 
@@ -91,7 +91,8 @@ class MissedAnswers:
         if is_late := name not in self._with_key and has_taken_key(self._step, name):
             self._notes.warn(
                 f"{caller} asks a new question, although it had already begun its effect, as when a deploy has added "
-                "an approval. A no can't undo that effect, so check whether it has happened"
+                "an approval. A no can't undo that effect, so check whether it has happened",
+                _too_late_key(name),
             )
         return is_late
 
@@ -136,6 +137,15 @@ def has_open_question(tool: Scope) -> bool:
     replay = tool.run.replay
     noted = (each.value for each in replay.notes.of_kind(BEGUN))
     return any(each.get("asked_in") == tool.id and not replay.has_result(each["call"]) for each in noted)
+
+
+def was_asked_too_late(scope: Scope) -> bool:
+    """Return whether the run has a warning that a tool or task has asked a new question after its effect."""
+    return scope.run.replay.notes.get(DIVERGED, _too_late_key(scope.inside)) is not None
+
+
+def _too_late_key(name: str) -> str:
+    return digest_of(["asked too late", name])
 
 
 def lost_answer_error(caller: str) -> Invalid:

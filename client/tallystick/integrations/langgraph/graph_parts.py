@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Any
 from uuid import UUID
 
@@ -75,9 +74,8 @@ class Part:
     timer: asyncio.TimerHandle | None = None
     inner: list[UUID] = field(default_factory=list)
 
-    @cached_property
-    def effects(self) -> Effects:
-        return Effects(self.scope, self.label)
+    def __post_init__(self) -> None:
+        self.effects = Effects(self.scope, self.label)
 
     @property
     def is_call(self) -> bool:

@@ -46,6 +46,7 @@ from tallystick.integrations._loops.options import LoopOptions
 from tallystick.integrations._loops.uncounted_calls import has_model_budget, watching_calls
 from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.effect_inputs import content_digest
+from tallystick.integrations.langgraph.graph_attempts import prepare_next_attempt, warn_of_earlier_attempt
 from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
@@ -66,6 +67,7 @@ from tallystick.integrations.langgraph.graph_tools import (
     forget_begun_tools,
     is_shared_id,
     note_begun_tool,
+    note_in_outer_tasks,
     note_shared_ids,
     warn_of_dropped_tools,
 )
@@ -319,7 +321,10 @@ class GraphTasks(BaseCallbackHandler):
             task.refusal = task.refusal or self._on_key(part.label, action.label)
         if uses_key and not (part.has_used_key or task.refusal):
             part.has_used_key, is_own = True, action.name == part.scope.inside
-            task.refusal = check_own_key(task, part) if is_own and part.is_call else None
+            if not part.is_call:
+                self._on_loop(partial(note_in_outer_tasks, self._tasks_around(part), part.label))
+            elif is_own:
+                task.refusal = check_own_key(task, part)
             task.refusal = task.refusal or check_first_key(part.scope, part.label, is_own=is_own)
         if task.refusal:
             raise task.refusal
@@ -399,7 +404,8 @@ class GraphTasks(BaseCallbackHandler):
         part.is_silent = True
         self._on_loop(partial(self._note_tool, task, label))
         if not part.is_in_step:
-            self._on_loop(partial(note_begun_tool, task, part, call_id, self._tasks_around(task)))
+            self._on_loop(partial(note_begun_tool, task, part, call_id))
+            self._on_loop(partial(note_in_outer_tasks, self._tasks_around(task), label))
             self._store_before_tool(run_id)
 
     def _store_before_tool(self, run_id: UUID) -> None:
@@ -554,7 +560,7 @@ class GraphTasks(BaseCallbackHandler):
         ns, label = metadata[_NS], f"task/{metadata['langgraph_node']}"
         place = [_TASK_IDS.sub("", ns) if is_watched else ns, metadata["langgraph_step"], metadata["langgraph_path"]]
         if self._callers.setdefault(outer.inside, outer) is not outer:
-            warn_once(
+            self._run.warn(
                 f"a retry has started the subgraph or @task around {label} again, so its effects get new keys and may "
                 "happen twice. Leave such retries to run_graph, which continues where the error was"
             )
@@ -654,6 +660,7 @@ class GraphTasks(BaseCallbackHandler):
     def _begin(self, run_id: UUID, parent: Part, part: Part) -> None:
         def begin() -> None:
             self._execution.suspension.count_call(part.outer, 1)
+            warn_of_earlier_attempt(part)
             if not part.retry.limit:
                 self._start_timer(part)
 
@@ -722,12 +729,10 @@ class GraphTasks(BaseCallbackHandler):
             if part in self._late and not is_cancel and self._limit.when() is None:
                 self._late.remove(part)
             self._stop_timer(part)
-            if part.is_function and (error is None or scope.has_read_key):
-                part.outer.failures.count_work(1)  # It may be the fallback for a task that has failed.
+            if (part.is_function or part.label.startswith("tool/")) and (error is None or scope.has_read_key):
+                part.outer.failures.count_work(1)  # It may be the fallback for a call that has failed.
             if error is not None and not suspension.over.done():
-                for failure in scope.failures.that_ended(error):  # The part's next attempt makes these calls again.
-                    if has_failed or isinstance(failure.error, GraphBubbleUp):  # An `except` block may interrupt.
-                        self._run.replay.notes.withdraw(failure.notes)
+                prepare_next_attempt(part, error)
                 if is_kept and isinstance(error, Exception):
                     note = self._add("error", part.task, error=stored_error(error))
                     part.outer.failures.add(error, [note], is_waiting=False)

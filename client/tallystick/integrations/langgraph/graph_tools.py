@@ -47,13 +47,17 @@ def is_shared_id(scope: Scope, call_id: str) -> bool:
     return scope.run.replay.notes.get(BEGUN, digest_of(["shared id", call_id])) is not None
 
 
-def note_begun_tool(task: Part, call: Part, call_id: str, around: Iterable[Part]) -> None:
-    """Note a call for its task and for the tasks around that one."""
+def note_begun_tool(task: Part, call: Part, call_id: str) -> None:
+    """Note a call for its task."""
     is_full = len(_begun(task)) >= NOTED_EFFECTS
     _notes(task).add(*(_Begun(call.label) if is_full else _Begun(call.label, call.scope.inside, call.request, call_id)))
+
+
+def note_in_outer_tasks(around: Iterable[Part], label: str) -> None:
+    """Note a tool call, or a task with an effect, for the tasks whose subgraph or `@task` it belongs to."""
     for outer in around:
         if outer.starts and len(_begun(outer)) < NOTED_EFFECTS:
-            _notes(outer).add(*_Begun(call.label, starts=str(len(outer.starts))))
+            _notes(outer).add(*_Begun(label, starts=str(len(outer.starts))))
 
 
 def forget_begun_tools(task: Part) -> None:

@@ -133,9 +133,9 @@ async def run_graph(
     A tool call's effect key follows from its id. If it has none, or the model has given that id to several calls, the
     key follows from its arguments. If a task runs again and would replace such a call with one that has other
     arguments, a strict run fails before the new key is used. A call with its own id keeps its key, and other arguments
-    give the run a warning. So does a task or tool that now ends without a tool call or an effect key that its earlier
-    attempt has reached. That is also the case if a cache answers the call, or if the call had only waited for a permit.
-    The first 100 calls of each task are compared.
+    give the run a warning. So does a task that now ends without a tool call that its earlier attempt has begun, even
+    if a cache answers that call or it had only waited for a permit. The first 100 calls of each task are compared.
+    `CurrentRun.effect_key` describes a similar warning for a skipped effect.
 
     If you catch the graph's error and call `run_graph` again with the same input, the new turn has new effect keys. So
     in a strict run, a task or tool that had taken a key in the failed turn raises `Invalid`. Other runs get a warning.

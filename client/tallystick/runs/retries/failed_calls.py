@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -15,9 +15,10 @@ from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
 from tallystick.runs.identity import CHILD, function_in
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, Note
-from tallystick.runs.retries.failures import EFFECT_AFTER, FALLBACK_IN, Failure
+from tallystick.runs.retries.failures import EFFECT_AFTER, FALLBACK_IN, Failure, only_wraps
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
+from tallystick.runs.step_function import EFFECTS
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
 
 FALLBACK_WARNING: Final = (
@@ -84,7 +85,7 @@ def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
     if scope.failures.is_of_calls(error):
         mark_final(error)  # It may be a copy of the one that was marked.
     elif scope.inside and isinstance(error, Exception):
-        _check_next_attempt(scope, error, forgotten)
+        check_next_attempt(scope, error, forgotten)
     elif forgotten and not scope.inside:
         text = "the run of agent %s ended with its own %s, so its next execution tries its %d failed calls again"
         logger.warning(text, scope.run.agent[1], type(error).__name__, len(forgotten))
@@ -124,22 +125,30 @@ def fallback_among(forgotten: Iterable[Note]) -> str:
 
 def warn_before_attempt(call: Call) -> None:
     """Check a step that gets another attempt. That attempt finds the results of the inner steps, even undone ones."""
-    notes = call.caller.scope.run.replay.notes
-    if step := call.cleanups.get(FALLBACK_IN):
-        notes.warn(FALLBACK_WARNING.format(step))
-    if cleanup := call.cleanups.get(EFFECT_AFTER):
-        notes.warn(
-            f"step {call.label} is tried again, although it has called {cleanup} after its error. If that has undone "
+    for warning in cleanup_warnings(call.label, call.cleanups):
+        call.caller.scope.run.replay.notes.warn(warning)
+
+
+def cleanup_warnings(label: str, cleanups: Mapping[str, str]) -> Iterator[str]:
+    """Yield the warnings for another attempt at a step, given the `Failures.cleanups` of its last error."""
+    if step := cleanups.get(FALLBACK_IN):
+        yield FALLBACK_WARNING.format(step)
+    if cleanup := cleanups.get(EFFECT_AFTER):
+        yield (
+            f"step {label} is tried again, although it has called {cleanup} after its error. If that has undone "
             "earlier steps, they aren't made again, so check the result. End such a step with GiveUp, or move its "
             "cleanup into the code that calls it"
         )
 
 
-def _check_next_attempt(scope: Scope, error: Exception, forgotten: list[Failure]) -> None:
+def check_next_attempt(scope: Scope, error: Exception, forgotten: list[Failure]) -> None:
     """Nothing says whether a step's own error has come from a failure that its code had handled."""
     step, failures = function_in(scope.inside), scope.failures
     kept = failures.replaced(error, by_own_errors=True)
-    if not kept.isdisjoint(forgotten) or any(map(failures.is_passed, forgotten)):
+    # A step with a key of its own can be the fallback for an effect without making any call.
+    may_be_fallback = bool(scope.effect_key or scope.has_read_key) and not only_wraps(error)
+    is_replaced = may_be_fallback and any(each.notes[0].value.get("step") in EFFECTS for each in forgotten)
+    if is_replaced or not kept.isdisjoint(forgotten) or any(map(failures.is_passed, forgotten)):
         failures.fallback_in = step
     elif kept - failures.replaced(error, by_own_errors=False):
         pitfalls.warn_once(

@@ -201,7 +201,7 @@ class Failures:
             members = self._members_of(each)
             if members:
                 work = max(failure.work_before for failure in members)
-            elif by_own_errors and isinstance(each, Exception) and not _only_wraps(each):
+            elif by_own_errors and isinstance(each, Exception) and not only_wraps(each):
                 work = self._work
             else:
                 continue
@@ -255,7 +255,7 @@ def is_own_cancel(error: BaseException, cancels_before: int = 0) -> bool:
     return isinstance(error, asyncio.CancelledError) and cancels_of_task() <= cancels_before
 
 
-def _only_wraps(error: BaseException) -> bool:
+def only_wraps(error: BaseException) -> bool:
     """Return whether an error was raised with `from`, or has the handled one as an argument, as `GiveUp` does."""
     return error.__suppress_context__ or any(each is error.__context__ for each in error.args)
 
