@@ -170,7 +170,7 @@ def test_a_node_that_finds_another_in_its_new_folder_refuses_calls(tmp_path):
             until_sync(lambda: audit.alarm == "its folder cannot be used")
         wait_for_retries(audit)
         assert audit.alarm and names(folder) == []
-        shutil.rmtree(folder)
+        folder.rename(tmp_path / "of-b")  # An attempt of the node could add a file while the folder is being emptied.
         until_sync(lambda: not audit.alarm)
     assert (names(folder), kinds(tmp_path / "archive", folder)) == (["x"], [])
 
