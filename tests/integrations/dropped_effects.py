@@ -52,10 +52,10 @@ class DroppedEffects:
     async def call_subagent(self, tool):
         await self.call(tool)
 
-    def _warnings_of(self, pay):
+    def _warnings_of(self, pay, **options):
         async def body(_agent):
             with suppress(Exception):  # The frameworks differ in who gets the last error of a tool.
-                await self.call(pay, **ATTEMPTS)
+                await self.call(pay, tool_calls=ATTEMPTS["tool_calls"] | options)
 
         execute(body)
         return [each for each in PROGRAM["warnings"] if "had begun" in each]
@@ -220,3 +220,32 @@ class DroppedEffects:
 
         self._warnings_of(pay)
         assert ["If that has undone earlier steps" in each for each in PROGRAM["warnings"]] == [True] * is_undone
+
+    @pytest.mark.long
+    def test_a_call_is_not_made_again_beside_a_fallback_that_has_timed_out(self):
+        delays_s = [0, 60]
+
+        async def pay() -> None:
+            """Pay by transfer if the card is declined, and be slow the first time."""
+            try:
+                await by_card()
+            except ValueError:
+                await pay_in_step("transfer")
+                await asyncio.sleep(delays_s.pop())
+
+        assert (self._warnings_of(pay, timeout_s=10), list(world.bank.values()), delays_s) == ([], ["transfer"], [])
+
+    @pytest.mark.long
+    def test_a_skipped_fallback_for_an_error_outside_steps_gives_a_warning(self):
+        async def pay() -> None:
+            """Pay by transfer while the card's service is down, and then lose the connection."""
+            try:
+                if not world.bank:
+                    raise ValueError("down")  # noqa: TRY301
+                world.bank["card"] = "card"
+            except ValueError:
+                await pay_in_step("transfer")
+            if len(world.bank) == 1:
+                raise ConnectionError
+
+        assert [DROPPED in each for each in self._warnings_of(pay)] == [True]

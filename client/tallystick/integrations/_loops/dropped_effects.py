@@ -54,6 +54,8 @@ class Effects:
     def __init__(self, scope: Scope, label: str) -> None:
         self._scope, self._label, self._notes = scope, label, scope.run.replay.notes
         self._noted = NoteList(self._notes, ["effects", scope.identity])
+        self._in_handlers = NoteList(self._notes, ["effects in handlers", scope.identity])
+        self._handled: list[BaseException] = []
         self._names: set[str] = set()
         first = first_key_note(scope, scope.identity)
         self._first_own = [scope.identity] if first and first.value["is_own"] else []
@@ -71,14 +73,21 @@ class Effects:
         self._names.add(name)
         if self._names == {own}:  # `check_first_key` notes that.
             return
-        names = [*self._first_own]  # This attempt may replace that note.
-        if not (action.handling or contestants_around(action.scope) or len(self._names) > NOTED_EFFECTS):
-            names.append(name)
-        scope.run.loop.call_soon_threadsafe(self._note, names)
+        for each in self._first_own:  # This attempt may replace that note.
+            scope.run.loop.call_soon_threadsafe(self._note, self._noted, each)
+        is_stopped = not isinstance(action.handling, Exception | None)  # The cleanup after a cancel or a timeout.
+        if is_stopped or contestants_around(action.scope) or len(self._names) > NOTED_EFFECTS:
+            return
+        if action.handling is not None:
+            self._handled.append(action.handling)
+        noted = self._noted if action.handling is None else self._in_handlers
+        scope.run.loop.call_soon_threadsafe(self._note, noted, name)
 
     def check_end(self, error: BaseException | None) -> None:
         """Give the run a warning if this attempt has passed over an effect, or withdraw that of an earlier attempt."""
         scope, key = self._scope, digest_of(["dropped effect", self._scope.identity])
+        if error is not None and any(each in self._handled for each in scope.failures.chain(error)):
+            self._in_handlers.withdraw()  # They were a cleanup, which the next attempt may not need.
         has_other_message = isinstance(error, TallystickError) or was_asked_too_late(scope)
         if has_other_message or scope.asked_done or scope.open_calls:  # Those calls may yet lead to the effect.
             return
@@ -95,11 +104,10 @@ class Effects:
             warn_once(warning)
 
     def _has_dropped(self) -> bool:
-        earlier = {*self._first_own, *(name for (name,) in self._noted.values())}
+        earlier = {*self._first_own, *(name for (name,) in (*self._noted.values(), *self._in_handlers.values()))}
         missing = map(digest_of, earlier - self._names)
         return any(each not in self._scope.asked and not self._notes.get(DIVERGED, each) for each in missing)
 
-    def _note(self, names: list[str]) -> None:
-        for name in names:
-            if self._noted.add(name):
-                write_notes_soon(self._scope)
+    def _note(self, noted: NoteList, name: str) -> None:
+        if noted.add(name):
+            write_notes_soon(self._scope)

@@ -15,7 +15,9 @@ def prepare_next_attempt(part: Part, error: BaseException) -> None:
     scope, notes = part.scope, part.scope.run.replay.notes
     is_interrupted = isinstance(error, GraphBubbleUp)
     forgotten = scope.failures.that_ended(error, is_strict=not is_interrupted)
-    if isinstance(error, Exception) and not is_interrupted:
+    if not isinstance(error, Exception):  # A timeout or a cancel may have cut off a fallback.
+        forgotten = [each for each in forgotten if not scope.failures.has_work_after(each)]
+    elif not is_interrupted:
         if not scope.failures.is_of_calls(error):
             check_next_attempt(scope, error, forgotten)
         if cleanups := scope.failures.cleanups(error):
