@@ -831,3 +831,35 @@ async def test_a_retry_warns_if_it_changes_the_state_before_a_stored_cleanup(clu
         await run.retry()
         await run.result(timeout_s=100)
     assert ["agent.append that had followed its error" in each for each in (await run.info()).warnings] == [True]
+
+
+DEPLOYED = {}
+
+
+@pytest.mark.parametrize("new_way", ["card", "voucher"])
+@simulated()
+async def test_a_run_warns_if_a_deploy_passes_over_a_fallback_that_has_paid(cluster, client, new_way, monkeypatch):
+    monkeypatch.setitem(DEPLOYED, "way", "card")
+
+    @tallystick.step(name="drafts-note", attempts=1)
+    async def draft(way):
+        if way == "card":
+            raise ConnectionError
+
+    @tallystick.workflow(name="falls-back", strict=True)
+    async def body(agent):
+        try:
+            await draft(DEPLOYED["way"])
+        except ConnectionError:
+            await by_keyed_way("wallet")
+        await agent.receive()
+
+    mend("wallet")
+    async with client.worker(body):
+        await has_status(run := await client.agent("a").start(body), "waiting")
+    DEPLOYED["way"] = new_way
+    await client.agent("a").send("go on")
+    async with client.worker(body):
+        await has_status(run, "done")
+    warnings = (await run.info()).warnings
+    assert ["without asking for its stored call" in each for each in warnings] == [True] * (new_way != "card")

@@ -102,16 +102,18 @@ class Candidates:
         return list(filter(self._is_open, found))
 
     async def unasked_effects(
-        self, unasked: list[StoredCall], scope: Scope, *, with_unmarked: bool
+        self, unasked: list[StoredCall], scope: Scope, *, with_unmarked: bool, with_handlers: bool = False
     ) -> list[StoredCall]:
         """Return those unasked calls that are effects outside handlers, and may have happened.
 
         Args:
             with_unmarked: the calls that 0.3.0 has stored count too, if their labels are those of effects.
+            with_handlers: so do those in handlers.
         """
         found = [each for each in unasked if each.origin.effect or (with_unmarked and is_unmarked_effect(each))]
         found = await self._outside_asked_steps(found, scope)
-        return [each for each in found if not self.was_in_handler(each) and await self.may_have_happened(each)]
+        found = [each for each in found if with_handlers or not self.was_in_handler(each)]
+        return [each for each in found if await self.may_have_happened(each)]
 
     def was_in_handler(self, stored: StoredCall) -> bool:
         """Return whether a call handled an error. One of 0.3.0 counts if it lies between a failure and its retry."""

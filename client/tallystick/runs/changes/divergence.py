@@ -269,7 +269,11 @@ class Divergence:
     async def warn_of_unasked(self, scope: Scope, *, is_cancelled: bool = False) -> None:
         """Warn if the run's function has ended without asking for a stored effect, whatever change has caused it."""
         unasked = await self.candidates.unasked(scope)
-        effects = await self.candidates.unasked_effects(unasked, scope, with_unmarked=is_cancelled)
+        # Without a cancel or a retry, a workflow replays its errors, so a handler's effect may be a skipped fallback.
+        replays_errors = bool(scope.run.workflow) and not (is_cancelled or scope.run.replay.retries)
+        effects = await self.candidates.unasked_effects(
+            unasked, scope, with_unmarked=is_cancelled, with_handlers=replays_errors
+        )
         effects += await self.candidates.passed_by_loops(scope)
         if left := [each for each in effects if await self.candidates.may_have_happened(each)]:
             warning = (
