@@ -15,7 +15,7 @@ from pydantic import Field
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
-from tests.integrations.dropped_effects import ATTEMPTS, DROPPED, DroppedEffects, with_own_key
+from tests.integrations.dropped_effects import ATTEMPTS, DROPPED, DroppedEffects, fail_slowly, with_own_key
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.test_node_retries import HI, graph_of
 from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed
@@ -182,3 +182,25 @@ def test_the_order_of_a_set_does_not_identify_a_call():
 
     execute(run_attempts(attempt, attempt))
     assert (list(world.bank.values()), PROGRAM["warnings"]) == ([[0, 8]], ())
+
+
+@pytest.mark.parametrize("fails", [True, False])
+def test_the_run_has_a_warning_if_the_cleanup_of_a_cancelled_node_fails(fails):
+    async def node(_state):
+        await pay_in_step(1)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await (fail_slowly() if fails else pay_in_step(-1))
+
+    async def scenario(cluster, client):
+        async with client.worker(replayed):
+            run = await client.agent("ann").start(replayed)
+            await cluster.sleep(5)
+            await run.cancel()
+            await has_status(run, "cancelled")
+        return (await run.info()).warnings
+
+    PROGRAM["body"] = lambda agent: run_graph(agent, graph_of(node), HI)
+    assert ["its cleanup may be incomplete" in each for each in simulate(scenario)] == [True] * fails
+    assert list(world.bank.values()) == ([1] if fails else [1, -1])
