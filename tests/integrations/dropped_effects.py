@@ -8,7 +8,7 @@ import pytest
 import tallystick
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed
-from tests.simulated.workflows.harness import killed_afterwards
+from tests.simulated.workflows.harness import has_status, killed_afterwards
 
 DROPPED = "tool/pay had begun an effect in an earlier attempt"
 ATTEMPTS = {"tool_calls": {"attempts": 3}}
@@ -249,3 +249,28 @@ class DroppedEffects:
                 raise ConnectionError
 
         assert [DROPPED in each for each in self._warnings_of(pay)] == [True]
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("is_step", [True, False])
+    def test_a_cancelled_tool_whose_cleanup_fails_gives_a_warning_and_is_not_called_again(self, is_step):
+        async def pay() -> None:
+            """Pay, and fail to give the money back after a cancel."""
+            world.bank[len(world.bank)] = 5
+            try:
+                await asyncio.Event().wait()
+            finally:
+                if is_step:
+                    await fail_slowly()
+                raise ConnectionError
+
+        async def scenario(cluster, client):
+            async with client.worker(replayed):
+                run = await client.agent("ann").start(replayed)
+                await cluster.sleep(5)
+                await run.cancel()
+                await has_status(run, "cancelled")
+            return (await run.info()).warnings
+
+        PROGRAM["body"] = lambda _agent: self.call(pay, **ATTEMPTS)
+        assert sum("a cleanup may be incomplete" in each for each in simulate(scenario)) == 1
+        assert list(world.bank.values()) == [5]

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
 from tallystick.runs.identity import NOTE, call_name, call_parts
 from tallystick.runs.log import EarlierStep, RunLog, returning
 from tallystick.runs.pitfalls import warn_once
@@ -147,6 +148,13 @@ class Notes:
         """Return the notes of a kind."""
         return list(self._by_kind[kind].values())
 
+    def numbered(self, kind: str, list_id: str) -> list[Note]:
+        """Return the notes whose keys are the digests of `[list_id, 0]`, `[list_id, 1]` and so on."""
+        found: list[Note] = []
+        while note := self.get(kind, digest_of([list_id, len(found)])):
+            found.append(note)
+        return found
+
     def named(self, names: Collection[str]) -> list[Note]:
         """Return those of these notes that still hold."""
         wanted = set(names)
@@ -218,3 +226,28 @@ class Notes:
             note.was_sent = True
             await self._log.step(note.name, returning(note.value), repeats=True, cause=note.cause, may_defer=True)
             self._unwritten.pop(note, None)
+
+
+class NoteList:
+    """Distinct values that belong together. Each has its own note, so a write doesn't repeat the earlier ones."""
+
+    def __init__(self, notes: Notes, identity: JSON) -> None:
+        self._notes, self._identity = notes, identity
+
+    def values(self) -> list[list[str]]:
+        """Return the values of all attempts, the oldest first."""
+        return [each.value["item"] for each in self._notes.numbered(BEGUN, self._id)]
+
+    def add(self, *value: str) -> bool:
+        """Add a value unless the list has it, and return whether it was new. Call this on the run's event loop."""
+        if is_new := [*value] not in (values := self.values()):
+            self._notes.add(BEGUN, digest_of([self._id, len(values)]), {"item": [*value]})
+        return is_new
+
+    def withdraw(self) -> None:
+        """Empty the list."""
+        self._notes.withdraw(self._notes.numbered(BEGUN, self._id))
+
+    @property
+    def _id(self) -> str:
+        return digest_of(self._identity)

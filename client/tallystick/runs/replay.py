@@ -37,6 +37,7 @@ from tallystick.errors import TallystickError
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
+from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.changes.divergence import Divergence
 from tallystick.runs.changes.former_calls import find_former, find_respelled
 from tallystick.runs.changes.lost_changes import LostChanges
@@ -71,9 +72,10 @@ from tallystick.runs.races.contestants import (
     record_new_call,
 )
 from tallystick.runs.retries.after_error import AfterError
+from tallystick.runs.retries.dropped_effects import Effects
 from tallystick.runs.retries.failed_calls import replayed_error, store_failure, to_try_again, warn_before_attempt
-from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel
-from tallystick.runs.retry import RetryPolicy
+from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel, replaces_cancel
+from tallystick.runs.retry import RetryPolicy, mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
 from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction
@@ -398,7 +400,7 @@ class Replay:
             self.outdated.call_returns(call)
             self.replaced_steps.call_returns(call)
         for scope in caller.scope.chain if self.is_effect(call) else ():
-            scope.failures.effect_ends(call.label, caller.handling, error)
+            scope.failures.effect_ends(call.label, caller.handling, error, has_given_up=call.has_given_up)
         self.after_error(caller.scope).call_ends(call, error)
         if self.control:
             self.control.call_ends(call, error)
@@ -600,12 +602,17 @@ class Replay:
             yield
 
     async def _call_function(self, call: Call, inner: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
-        cancels = 0 if self.control else cancels_of_task()
+        cancels = cancels_of_task()
         if inner.id in self.asked_in:
             function = partial(call_with_answers, inner, call.label, function)
+        if is_of_program(inner, call.label):  # An adapter checks its tools itself.
+            inner.effects = Effects(inner, f"step {call.label}")
+            function = partial(inner.effects.around, function)
         try:
             result = await (self.control.attempt(call, inner, function) if self.control else function())
         except Exception as error:
+            if cancels_of_task() > cancels and replaces_cancel(error):
+                mark_final(error)  # Another attempt would begin the work that was cancelled.
             if call.is_limited and self.permits:
                 await self.permits.wait_for_threads()
             call.to_forget = to_try_again(inner, error)

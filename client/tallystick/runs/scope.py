@@ -8,7 +8,7 @@ import itertools
 import math
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass
@@ -22,6 +22,7 @@ from tallystick._model.json import JSON
 from tallystick._model.shaped import without_shape
 from tallystick._util.caller_thread import CALLER_ERROR, running_loop
 from tallystick.causality.read_tracker import caller_thread
+from tallystick.errors import TallystickError
 from tallystick.runs import pitfalls
 from tallystick.runs.current import CURRENT as CURRENT
 from tallystick.runs.current import IN_ADAPTER, RUN_GUARD
@@ -32,6 +33,7 @@ from tallystick.runs.shapes import made_defaults
 
 if TYPE_CHECKING:
     from tallystick.runs.limits.parents_place import ParentsPlace
+    from tallystick.runs.retries.dropped_effects import Effects
     from tallystick.runs.run import Run
     from tallystick.runs.step_clock import StepClock
     from tallystick.runs.stored_calls import StoredCall
@@ -90,6 +92,7 @@ class Scope:
         last_call_s: the time on the event loop at which one of these last began or ended.
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
         on_call: gets each call in it and in its steps, unless those have their own. It may raise a refusal.
+        effects: in a step of the program or a tool, it compares the effects of this attempt with earlier ones.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
         clock: counts the time of an attempt that has a `timeout_s`.
         parents_place: in the scope of an inline child's call, it is shared by the runs that use limits there.
@@ -97,6 +100,7 @@ class Scope:
 
     has_read_key = False
     on_call: Callable[[Action], None] | None = None
+    effects: Effects | None = None
     clock: StepClock | None = None
     parents_place: ParentsPlace | None = None
     blocking_agent: Callable[[], object] | None = None
@@ -115,7 +119,7 @@ class Scope:
         self.has_state: Final = has_state
         self.counts: Final = Counts()
         self.order: Final = ResultOrder()
-        self.failures: Final = Failures()
+        self.failures: Final = Failures(caller.handling if caller else None)
         self.open_questions: Final[dict[tuple[str, str], int]] = {}
         self.asked_done: Final[set[str]] = set()
         self._item_ends: dict[str, int] = {}
@@ -143,9 +147,25 @@ class Scope:
     def report(
         self, label: str, name: str, *, uses_key: bool, own_id: str | None = None, handling: BaseException | None = None
     ) -> None:
-        """Pass a call to the nearest `on_call`."""
+        """Pass a call to the nearest `on_call`, and then to the `effects` of the steps around it."""
+        action = Action(self, label, name, uses_key, own_id, handling)
         if on_call := next((each.on_call for each in reversed(self.chain) if each.on_call), None):
-            on_call(Action(self, label, name, uses_key, own_id, handling))
+            on_call(action)
+        self._add_to_effects(action)
+
+    def report_key(self) -> None:
+        """Record that the code reads a key that follows from the seed. Any thread may call this."""
+        action = Action(self, "effect_key", self.inside, uses_key=True)
+        if self.on_call:
+            self.on_call(action)
+        self._add_to_effects(action._replace(handling=sys.exception()))
+        if self.on_key_read:
+            self.on_key_read()
+
+    def _add_to_effects(self, action: Action) -> None:
+        for each in self.chain:
+            if each.effects:
+                each.effects.add(action)
 
     def entered(self) -> AbstractContextManager[None]:
         """Make this the scope of the code in the block."""
@@ -241,6 +261,17 @@ def record_use(namespace: str, agent: str, branch: str, *, is_write: bool = Fals
             scope.run.used_outside_steps()
     elif scope.run.workflow and not scope.run.has_ended:
         pitfalls.used_other_agent_in_workflow(scope.run.workflow)
+
+
+def write_notes_beside(run: Run) -> None:
+    """Store the notes beside a running step, since that may never end. Any thread may call this."""
+
+    async def write() -> None:
+        with outside_runs(), suppress(TallystickError):  # The run's next write tries again.
+            await run.replay.notes.write()
+
+    if not run.has_ended:
+        asyncio.run_coroutine_threadsafe(write(), run.loop)
 
 
 def outside_runs() -> AbstractContextManager[None]:

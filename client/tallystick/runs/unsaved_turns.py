@@ -56,10 +56,7 @@ class UnsavedTurn:
         return digest_of(["unsaved turn", self._identity])  # A loop's identity can change until its first call.
 
     def _own(self) -> list[Note]:
-        own: list[Note] = []
-        while note := self._notes.get(DIVERGED, digest_of([self._id, len(own)])):
-            own.append(note)
-        return own
+        return self._notes.numbered(DIVERGED, self._id)
 
 
 def turn_warnings(values: Iterable[Mapping[str, Any]]) -> list[str]:

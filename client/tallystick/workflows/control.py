@@ -27,13 +27,13 @@ from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.delays import Delays
 from tallystick.workflows.direct_model_calls import DirectModelCalls
 from tallystick.workflows.ending import Ending
+from tallystick.workflows.failed_cleanups import check_cancelled_attempt, check_cleanup_call, is_in_loser
 from tallystick.workflows.late_spending import LateSpending
 from tallystick.workflows.new_errors import note_if_in_handler
 from tallystick.workflows.restores import Restore
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
-from tallystick.workflows.tool_cleanups import warn_of_tool_cleanup
 from tallystick.workflows.values import Suspended
 
 RUN_CALLS: Final = 10_000
@@ -151,6 +151,7 @@ class WorkflowControl:
             clear_cancels()  # A library in this step, such as Pydantic AI, would raise the cancel again.
         self._output.begin_attempt(scope, int(call.found is not None))
         is_parallel = asyncio.current_task() is not self._code.main  # `Code` guards the function's own task.
+        is_cleanup = self._cancellation.is_delivered or is_in_loser(scope)
         try:
             with (
                 self._suspension.in_step(scope, is_thread=call.caller.is_thread),
@@ -158,6 +159,10 @@ class WorkflowControl:
                 exit_as_error(call.label) if is_parallel else nullcontext(),
             ):
                 result = await function()
+        except Exception as error:
+            if not is_cleanup and (self._cancellation.is_delivered or is_in_loser(scope)):
+                check_cancelled_attempt(scope, call.label, error)
+            raise
         finally:
             await self._suspension.check_not_held(scope)
         try:
@@ -204,7 +209,7 @@ class WorkflowControl:
             if is_cancel(error):
                 self._cancellation.note_cancel(call)
             if call.caller.handling is not None and _may_undo(call) and not self._suspension.over.done():
-                warn_of_tool_cleanup(call, error, is_run_cancelled=self._cancellation.is_delivered)
+                check_cleanup_call(call, error, is_run_cancelled=self._cancellation.is_delivered)
         finally:
             self._cancellation.call_ends(call, error)
             self._count_call(call, -1)

@@ -31,7 +31,7 @@ class CurrentRun:
         workflow: The name of the workflow, or "" for a run of a plain function.
         attempt: The number of the step's attempt, from 1. A workflow counts across restarts, and a plain run doesn't.
             Outside a step, it is 1 plus the number of times that the workflow's run was retried. The nodes and tools of
-            `run_graph` are no steps, so it doesn't count their attempts.
+            `run_graph` aren't steps, so it doesn't count their attempts.
         scheduled: The time in UTC for which a schedule has started the run, or None if no schedule has. If several
             times were missed, it is the first of them.
     """
@@ -64,10 +64,11 @@ class CurrentRun:
         the parameter for payments and the like: only with it is the call stored before it begins, and only it lets a
         step with `once_per` be retried without asking a person.
 
-        If a framework's tool or a graph's node has read the key, and its next attempt ends without reading it, the
-        run gets a warning. So it does for a skipped step with a key or `once_per`, a message or a child. That can't
-        be noticed if the code reads the key above the check that now stops it, takes the key as a parameter, or was
-        killed before its event loop could store the read. So make such a check a step.
+        If a step, a framework's tool or a graph's node has read the key, and its next attempt ends without reading
+        it, the run gets a warning. So it does for a skipped inner step with a key or `once_per`, a message or a child.
+        That can't be noticed if the code reads the key above the check that now stops it, takes the key as a
+        parameter, or was killed before the read was stored. A step stores it only with its error or its next effect.
+        So make such a check a step of its own.
 
         Raises:
             Invalid: This is a run of a plain function, and the node is of version 0.3.0 or older. Or the caller is
@@ -84,10 +85,7 @@ class CurrentRun:
             return scope.effect_key
         if not scope.run.effect_seed:
             raise Invalid("current_run().effect_key needs upgraded nodes. Give the step the parameter effect_key")
-        if scope.on_call:
-            scope.report("effect_key", scope.inside, uses_key=True)
-        if scope.on_key_read:
-            scope.on_key_read()
+        scope.report_key()
         if (execution := execution_of(scope)) and execution.restore.concerns_run and not scope.run.has_ended:
             scope.run.loop.call_soon_threadsafe(execution.restore.key_is_taken, scope.inside)
         scope.has_read_key = True

@@ -45,6 +45,12 @@ class Retry:
             repeated = failures.that_ended(as_raised, is_strict=self._replay.divergence.is_strict)
             replaced = failures.replaced(error, by_own_errors=True)
             self._warn_of_failure(may_repeat_call=not replaced.isdisjoint(repeated))
+            if effect := failures.failed_effect_after(repeated):
+                self._replay.notes.warn(
+                    f"{effect} has failed in an `except` or `finally` block, but may have taken effect. A retry "
+                    "repeats the call that had led there, so check that effect first. If it was a fallback, let its "
+                    "own error end the run, and a retry will continue with it"
+                )
             notes = self._to_forget(error, repeated, replaced)
             if step := fallback_among(notes):
                 self._replay.notes.warn(FALLBACK_WARNING.format(step))
@@ -56,6 +62,8 @@ class Retry:
     async def begin(self, failure: Mapping[str, Any], now_unix_ms: Callable[[], Awaitable[int]]) -> None:
         """Read the stored error before its notes are forgotten. Only the first execution of a retry still has them."""
         notes = self._replay.notes.named(failure.get("forget", ()))
+        if failure.get(EFFECT_AFTER) or STEP_AFTER not in failure:
+            self._replay.divergence.note_retry_after_cleanup(self._replay.retries)
         if "children" not in failure and any(note.value.get("step") == RESULT for note in notes):
             self._children.unlisted_until_ms = await now_unix_ms()
         if not (seqs := sorted(note.seq for note in notes if note.kind == FAILURE)):

@@ -202,5 +202,5 @@ def test_the_run_has_a_warning_if_the_cleanup_of_a_cancelled_node_fails(fails):
         return (await run.info()).warnings
 
     PROGRAM["body"] = lambda agent: run_graph(agent, graph_of(node), HI)
-    assert ["its cleanup may be incomplete" in each for each in simulate(scenario)] == [True] * fails
+    assert ["a cleanup may be incomplete" in each for each in simulate(scenario)] == [True] * fails
     assert list(world.bank.values()) == ([1] if fails else [1, -1])

@@ -47,6 +47,20 @@ def test_the_effect_of_a_finished_node_is_not_missed(caplog):
     assert "twice" not in caplog.text
 
 
+@pytest.mark.parametrize("skips", [True, False])
+def test_a_node_warns_if_its_next_attempt_skips_its_effect(skips):
+    async def mails():
+        attempt = count("attempt")
+        if attempt == 1 or not skips:
+            await aonce("mail", count, "mail")
+        if attempt == 1:
+            raise ConnectionError
+
+    deploy(sequence(mails))
+    assert ["had begun an effect" in each for each in outcome(job).warnings] == [True] * skips
+    assert world.begun["mail"] == 1
+
+
 @pytest.mark.parametrize(
     ("changed", "question", "warns"),
     [("new", "Send it?", True), ("old", "Send it?", False), ("new", "Send {}?", False)],

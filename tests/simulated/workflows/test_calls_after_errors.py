@@ -763,7 +763,9 @@ async def test_a_step_warns_if_its_next_attempt_repeats_a_call_that_an_effect_ha
     mend("wallet")
     async with client.worker(body):
         await has_status(run := await client.agent("a").start(body), "done")
-    assert ["both the call and a fallback" in each for each in (await run.info()).warnings] == [True]
+    skipped_wallet, repeated_card = sorted((await run.info()).warnings)
+    assert "had begun an effect in an earlier attempt" in skipped_wallet
+    assert "both the call and a fallback" in repeated_card
 
 
 @pytest.mark.parametrize("wraps", [False, True])

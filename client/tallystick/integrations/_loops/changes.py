@@ -6,15 +6,13 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import nullcontext
 from functools import cached_property, partial
 from itertools import count, takewhile
-from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.call_names import place_digest
-from tallystick.integrations._loops.dropped_effects import Effects
-from tallystick.integrations._loops.missed_answers import MissedAnswers
-from tallystick.integrations._loops.moved_keys import check_first_key
+from tallystick.integrations._loops.missed_answers import MissedAnswers, was_asked_too_late
+from tallystick.integrations._loops.moved_keys import began_with_own_key, check_first_key
 from tallystick.integrations._loops.ports import PortCheck
 from tallystick.runs.changes.candidates import APPROVAL, CANDIDATES, is_of_program
 from tallystick.runs.equal_calls import Origin
@@ -22,13 +20,11 @@ from tallystick.runs.identity import STEP_LABELS, call_name
 from tallystick.runs.notes import KEPT, PASSED
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.replay import outer_of
+from tallystick.runs.retries.dropped_effects import Effects
 from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.runs.step_function import StepCall
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.execution import execution_of
-
-_EFFECTS: Final[dict[Scope, Effects]] = {}
-"""Those of the tools that are running."""
 
 
 class ToolCalls:
@@ -121,7 +117,8 @@ class ToolCalls:
 
 async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[object]]) -> object:
     """Make one attempt at a tool. Stop it before it acts without an answer, or repeats an effect with another key."""
-    answers, effects, has_used_key = MissedAnswers(scope), Effects(scope, tool), False
+    answers, has_used_key = MissedAnswers(scope), False
+    effects = scope.effects = Effects(scope, tool, had_own_key=began_with_own_key(scope, scope.identity))
     refusal: Invalid | None = None
 
     def check(action: Action) -> None:
@@ -131,25 +128,18 @@ async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[obj
             has_used_key, refusal = True, check_first_key(scope, tool, is_own=action.name == scope.inside)
         if refusal:
             raise refusal
-        effects.add(action)
-        for outer in around if action.uses_key else ():  # Their next attempts may skip this subagent.
-            outer.add(action)
 
     await answers.load()
-    around = [outer for each in scope.chain if (outer := _EFFECTS.get(each))]
-    _EFFECTS[scope] = effects
     scope.on_call = check
     try:
         result = await body()
     except Exception as error:
-        effects.check_end(refusal or error)
+        effects.check_end(refusal or error, has_warning=was_asked_too_late(scope))
         raise
-    finally:
-        del _EFFECTS[scope]
     if refusal:  # The tool or its framework has caught it.
         raise refusal
     answers.check_end(scope, tool)
-    effects.check_end(None)
+    effects.check_end(None, has_warning=was_asked_too_late(scope))
     return result
 
 

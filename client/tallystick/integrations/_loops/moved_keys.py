@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import suppress
 from typing import cast
 
 from tallystick._model.digests import digest_of
-from tallystick.errors import Invalid, TallystickError
+from tallystick.errors import Invalid
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.scope import Scope, write_notes_beside
 from tallystick.workflows.execution import Execution
 
 
@@ -52,6 +50,12 @@ def first_key_note(scope: Scope, name: str) -> Note | None:
     return scope.run.replay.notes.get(BEGUN, _note_key(name))
 
 
+def began_with_own_key(scope: Scope, name: str) -> bool:
+    """Return whether the first key of the tool call or task with this name was its own."""
+    note = first_key_note(scope, name)
+    return note is not None and note.value["is_own"]
+
+
 def has_taken_key(scope: Scope, name: str) -> bool:
     """Return whether the call with this name has used a key in an earlier execution."""
     note = first_key_note(scope, name)
@@ -59,14 +63,8 @@ def has_taken_key(scope: Scope, name: str) -> bool:
 
 
 def _store(scope: Scope, key: str, **value: object) -> None:
-    notes, loop = scope.run.replay.notes, scope.run.loop
-
-    async def write() -> None:
-        with outside_runs(), suppress(TallystickError):  # The run's next write tries again.
-            await notes.write()
-
-    loop.call_soon_threadsafe(notes.replace, BEGUN, key, value)
-    asyncio.run_coroutine_threadsafe(write(), loop)
+    scope.run.loop.call_soon_threadsafe(scope.run.replay.notes.replace, BEGUN, key, value)
+    write_notes_beside(scope.run)
 
 
 def _note_key(name: str) -> str:

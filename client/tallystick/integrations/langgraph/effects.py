@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import sys
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, is_dataclass
@@ -33,7 +34,8 @@ from tallystick.integrations.langgraph.names import Place, effects_agent
 from tallystick.integrations.langgraph.nested_effects import locked, warn_if_repeated
 from tallystick.integrations.langgraph.saver import SaverParts, TallystickSaver, parts_of
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
-from tallystick.runs.current import IN_ADAPTER
+from tallystick.runs.current import CURRENT, IN_ADAPTER
+from tallystick.runs.identity import ONCE
 from tallystick.runs.lasting import unwatched
 
 T = TypeVar("T")
@@ -181,6 +183,8 @@ def _task(thread: int | None, name: str, effect: Effect, args: tuple[object, ...
     for ns, checkpoint_id in sorted(configurable["checkpoint_map"].items(), key=lambda pair: len(pair[0])):
         if not ns or own.startswith(f"{ns}|"):
             by_id.setdefault(checkpoint_id, ns)
+    if (scope := CURRENT.get()) and scope.on_call and not scope.effects:  # It is a node or tool under `run_graph`.
+        scope.report("once", ONCE + name, uses_key=False, handling=sys.exception())
     parts = parts_of(saver)
     checkpoints = [(parts.names.place(configurable["thread_id"], ns), id_) for id_, ns in by_id.items()]
     task_id, info = configurable["__pregel_task_id"], get_runtime().execution_info

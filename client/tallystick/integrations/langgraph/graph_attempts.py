@@ -9,6 +9,7 @@ from tallystick.integrations._loops.errors import is_cancelled
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.retries.failed_calls import check_next_attempt, cleanup_warnings
+from tallystick.workflows.failed_cleanups import check_cancelled_attempt, is_in_loser
 
 
 def prepare_next_attempt(part: Part, error: BaseException) -> None:
@@ -21,11 +22,8 @@ def prepare_next_attempt(part: Part, error: BaseException) -> None:
     elif not is_interrupted:
         if not scope.failures.is_of_calls(error):
             check_next_attempt(scope, error, forgotten)
-        elif is_cancelled(scope):  # LangGraph drops the errors of the tasks that it cancels.
-            notes.warn(
-                f"{part.label} has ended with {type(error).__name__} after the run's cancel, so its cleanup may be "
-                "incomplete. Check what it has left"
-            )
+        if is_cancelled(scope) or is_in_loser(scope):  # LangGraph drops the errors of the tasks that it cancels.
+            check_cancelled_attempt(scope, part.label, error)
         if cleanups := scope.failures.cleanups(error):
             notes.replace(BEGUN, _key(part), {"cleanups": cleanups})
     for failure in forgotten:

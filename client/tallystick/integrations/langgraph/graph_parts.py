@@ -11,8 +11,9 @@ from langchain_core.messages import AIMessageChunk
 
 from tallystick.errors import Invalid, Refused
 from tallystick.integrations._loops.cut_calls import PartialUsage
-from tallystick.integrations._loops.dropped_effects import Effects
+from tallystick.integrations._loops.moved_keys import began_with_own_key
 from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER
+from tallystick.runs.retries.dropped_effects import Effects
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope
 
@@ -75,7 +76,8 @@ class Part:
     inner: list[UUID] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.effects = Effects(self.scope, self.label)
+        # These don't belong to the scope, whose effects would include a subgraph's. That continues from a checkpoint.
+        self.effects = Effects(self.scope, self.label, had_own_key=began_with_own_key(self.scope, self.scope.identity))
 
     @property
     def is_call(self) -> bool:

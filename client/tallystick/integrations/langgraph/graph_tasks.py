@@ -40,7 +40,7 @@ from tallystick.integrations._loops.cut_calls import (
 )
 from tallystick.integrations._loops.errors import ends_turn, is_cancelled, refusal_in
 from tallystick.integrations._loops.late_results import keep_worker, warn_of_late_end
-from tallystick.integrations._loops.missed_answers import MissedAnswers, lost_answer_error
+from tallystick.integrations._loops.missed_answers import MissedAnswers, lost_answer_error, was_asked_too_late
 from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.options import LoopOptions
 from tallystick.integrations._loops.uncounted_calls import has_model_budget, watching_calls
@@ -721,7 +721,8 @@ class GraphTasks(BaseCallbackHandler):
                 if not part.is_call:
                     warn_of_dropped_tools(part)
             if isinstance(error, ParentCommand | None) or (has_failed and isinstance(error, Exception)):
-                part.effects.check_end(part.refusal or (error if has_failed else None))
+                failure = part.refusal or (error if has_failed else None)
+                part.effects.check_end(failure, has_warning=was_asked_too_late(scope))
             # A thread reports the end of its call, except for a model's stream that nobody reads any longer.
             may_continue = is_cancel and not (is_abandoned and part.label == "model")
             if self.permits and not (may_continue and self.permits.is_held_by_thread(run_id)):

@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.cut_calls import write_notes_soon
-from tallystick.integrations._loops.dropped_effects import NOTED_EFFECTS, NoteList
-from tallystick.integrations._loops.moved_keys import first_key_note, refuse_once
+from tallystick.integrations._loops.moved_keys import began_with_own_key, first_key_note, refuse_once
 from tallystick.integrations.langgraph.graph_parts import Part
-from tallystick.runs.notes import BEGUN
+from tallystick.runs.notes import BEGUN, NoteList
+from tallystick.runs.retries.dropped_effects import NOTED_EFFECTS
 from tallystick.runs.scope import Scope
 
 _SHOWN_IDS: Final = 3
@@ -111,8 +111,7 @@ def _is_dropped(task: Part, begun: _Begun) -> bool:
 
 
 def _lacks_keyed_call(task: Part, begun: _Begun) -> bool:
-    first = first_key_note(task.scope, begun.name)
-    return bool(first and first.value["is_own"]) and digest_of(begun.name) not in task.scope.asked
+    return began_with_own_key(task.scope, begun.name) and digest_of(begun.name) not in task.scope.asked
 
 
 def _begun(task: Part) -> list[_Begun]:

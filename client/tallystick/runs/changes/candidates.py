@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections import deque
 from typing import Final, cast
 
@@ -102,17 +103,20 @@ class Candidates:
         return list(filter(self._is_open, found))
 
     async def unasked_effects(
-        self, unasked: list[StoredCall], scope: Scope, *, with_unmarked: bool, with_handlers: bool = False
+        self, unasked: list[StoredCall], scope: Scope, *, with_unmarked: bool, handlers_after: float = math.inf
     ) -> list[StoredCall]:
         """Return those unasked calls that are effects outside handlers, and may have happened.
 
         Args:
             with_unmarked: the calls that 0.3.0 has stored count too, if their labels are those of effects.
-            with_handlers: so do those in handlers.
+            handlers_after: so do those in handlers that began after this seq, unless a retry has forgotten their error.
         """
         found = [each for each in unasked if each.origin.effect or (with_unmarked and is_unmarked_effect(each))]
         found = await self._outside_asked_steps(found, scope)
-        found = [each for each in found if with_handlers or not self.was_in_handler(each)]
+        later = {
+            each for each in found if each.seq > handlers_after and not self._notes.follows_retried_failure(each.seq)
+        }
+        found = [each for each in found if each in later or not self.was_in_handler(each)]
         return [each for each in found if await self.may_have_happened(each)]
 
     def was_in_handler(self, stored: StoredCall) -> bool:

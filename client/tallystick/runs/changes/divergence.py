@@ -34,7 +34,7 @@ from tallystick.runs.identity import (
     stored_label,
 )
 from tallystick.runs.log import RunLog, returning
-from tallystick.runs.notes import DIVERGED, KEPT, PASSED, Note, Notes
+from tallystick.runs.notes import BEGUN, DIVERGED, KEPT, PASSED, Note, Notes
 from tallystick.runs.retries.lost_tasks import LostTasks
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
@@ -269,10 +269,12 @@ class Divergence:
     async def warn_of_unasked(self, scope: Scope, *, is_cancelled: bool = False) -> None:
         """Warn if the run's function has ended without asking for a stored effect, whatever change has caused it."""
         unasked = await self.candidates.unasked(scope)
-        # Without a cancel or a retry, a workflow replays its errors, so a handler's effect may be a skipped fallback.
-        replays_errors = bool(scope.run.workflow) and not (is_cancelled or scope.run.replay.retries)
+        # A workflow replays the errors that no retry has forgotten, so their handlers' effects may be fallbacks.
+        since = (
+            self._last_cleanup_seq(scope.run.replay.retries) if scope.run.workflow and not is_cancelled else math.inf
+        )
         effects = await self.candidates.unasked_effects(
-            unasked, scope, with_unmarked=is_cancelled, with_handlers=replays_errors
+            unasked, scope, with_unmarked=is_cancelled, handlers_after=since
         )
         effects += await self.candidates.passed_by_loops(scope)
         if left := [each for each in effects if await self.candidates.may_have_happened(each)]:
@@ -285,6 +287,15 @@ class Divergence:
             self._notes.add_warning(left[0].id, warning)
         if left or self.mixed_up:
             await self._notes.write()
+
+    def note_retry_after_cleanup(self, retries: int) -> None:
+        """Record that the error before this retry was followed by an effect, which the retry needn't ask for."""
+        if self._notes.get(BEGUN, key := _retry_key(retries)) is None:
+            self._notes.add(BEGUN, key, {})
+
+    def _last_cleanup_seq(self, retries: int) -> float:
+        notes = (self._notes.get(BEGUN, _retry_key(each + 1)) for each in range(retries))
+        return max((each.seq or math.inf for each in notes if each), default=0)
 
     async def after_other_tasks(
         self, passed: list[StoredCall], find: Callable[[], Awaitable[list[StoredCall]]], since_s: float = -math.inf
@@ -394,6 +405,10 @@ class Divergence:
             # Workers of 0.3.0 don't read the note.
             await self._log.step(call.name, returning(found.result), repeats=True, cause=call.cause, may_defer=True)
         call.name, call.is_kept, self.asked_s = stored.name, True, asyncio.get_running_loop().time()
+
+
+def _retry_key(retries: int) -> str:
+    return digest_of(["retry after cleanup", retries])
 
 
 def _difference(call: Call, stored: StoredCall) -> tuple[str, str]:

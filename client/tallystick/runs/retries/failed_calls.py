@@ -50,6 +50,7 @@ async def store_failure(call: Call, error: BaseException) -> None:
 def replayed_error(call: Call, failure: Note) -> BaseException:
     """Return the error to raise for a call whose failure is stored."""
     error = asyncio.CancelledError() if failure.value.get("is_cancel") else rebuilt_error(failure.value["error"])
+    call.has_given_up = bool(failure.value.get("has_given_up"))
     _record(call, error, failure)
     return error
 
@@ -63,7 +64,7 @@ def _record(call: Call, error: BaseException, failure: Note) -> None:
         scope.open_questions[call.digest, call.caller.made_for] = call.count
     mark_final(error)
     may_have_happened = replay.is_effect(call) or call.label.startswith(CHILD)
-    if call.does_work and (failure.value.get("has_given_up") or not may_have_happened):
+    if call.does_work and (call.has_given_up or not may_have_happened):
         for each in scope.chain:
             each.failures.count_work(-1)
     scope.failures.on_their_way.pop(failure.name, None)
@@ -125,7 +126,7 @@ def fallback_among(forgotten: Iterable[Note]) -> str:
 
 def warn_before_attempt(call: Call) -> None:
     """Check a step that gets another attempt. That attempt finds the results of the inner steps, even undone ones."""
-    for warning in cleanup_warnings(call.label, call.cleanups):
+    for warning in cleanup_warnings(f"step {call.label}", call.cleanups):
         call.caller.scope.run.replay.notes.warn(warning)
 
 
@@ -135,9 +136,9 @@ def cleanup_warnings(label: str, cleanups: Mapping[str, str]) -> Iterator[str]:
         yield FALLBACK_WARNING.format(step)
     if cleanup := cleanups.get(EFFECT_AFTER):
         yield (
-            f"step {label} is tried again, although it has called {cleanup} after its error. If that has undone "
-            "earlier steps, they aren't made again, so check the result. End such a step with GiveUp, or move its "
-            "cleanup into the code that calls it"
+            f"{label} is tried again, although it has called {cleanup} after its error. If that has undone earlier "
+            "steps, they aren't made again, and if it was a fallback, both ways may have taken effect. Check the "
+            "result, and move such calls into the workflow"
         )
 
 

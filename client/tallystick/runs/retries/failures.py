@@ -15,6 +15,7 @@ import asyncio
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from types import UnionType
 from typing import Final, TypeAlias
 
 from tallystick._inspection.stacks import is_from_signal_handler
@@ -61,9 +62,14 @@ class Failure:
 
 
 class Failures:
-    """The failures that the code of one scope has seen, and the calls that it made around them."""
+    """The failures that the code of one scope has seen, and the calls that it made around them.
 
-    def __init__(self) -> None:
+    Args:
+        around: the error that the caller of its step is handling.
+    """
+
+    def __init__(self, around: BaseException | None = None) -> None:
+        self._around = around
         self.has_ended = False
         self.interruption: TimeoutError | None = None
         """asyncio's error, if the time limit of its step has cancelled the code. The step then raises another one."""
@@ -75,6 +81,8 @@ class Failures:
         self._by_error: dict[int, list[Failure]] = {}
         self._with_effects: set[Failure] = set()
         """Those whose handlers have made an effect."""
+        self._failed_effects: dict[Failure, str] = {}
+        """For a failure, an effect in its handler that has failed too, but may have happened."""
         self._calls = self._work = self._passed = 0
         self._last_calls: _ByError = {}
         """The number and name of the last call that was made while each exception, or none, was being handled."""
@@ -84,8 +92,13 @@ class Failures:
         """The same for the last step that has begun or got its stored outcome, with or without a key."""
         self._tasks_of_handlers: deque[tuple[BaseException, int]] = deque(maxlen=_TASKS_OF_HANDLERS)
 
+    def own(self, handling: BaseException | None) -> BaseException | None:
+        """Return the error that the code is handling, unless it only sees that error because its caller does."""
+        return None if handling is self._around else handling
+
     def call_begins(self, label: str, handling: BaseException | None) -> None:
         """Record that the code makes a call."""
+        handling = self.own(handling)
         self._calls += 1
         self._last_calls[id(handling)] = (handling, self._calls, label)
 
@@ -93,15 +106,24 @@ class Failures:
         """Record that a step, a child or a write begins (1), or has failed without an effect (-1)."""
         self._work += change
 
-    def effect_ends(self, label: str, handling: BaseException | None, error: BaseException | None) -> None:
+    def effect_ends(
+        self, label: str, handling: BaseException | None, error: BaseException | None, *, has_given_up: bool
+    ) -> None:
         """Record that an effect has ended, in this scope or in one of its steps."""
+        handling = self.own(handling)
         if error is None and handling is None:
             self._passed = len(self._raised)
         elif error is None and handling is not None:
             self._with_effects.update(self._failures_in(handling))
         elif handling is None or not isinstance(error, Exception):
             return
+        elif not has_given_up:
+            self._failed_effects.update(dict.fromkeys(self._members_of(handling), label))
         self._last_effects[id(handling)] = (handling, self._calls, label)  # A failed cleanup may have happened too.
+
+    def failed_effect_after(self, failures: Iterable[Failure]) -> str:
+        """Return the name of an effect that may have happened in a handler of these failures, and has failed; or ""."""
+        return next(filter(None, map(self._failed_effects.get, failures)), "")
 
     def is_passed(self, failure: Failure) -> bool:
         """Return whether an effect outside handlers has finished since a failure."""
@@ -113,11 +135,12 @@ class Failures:
 
     def step_runs(self, label: str, handling: BaseException | None) -> None:
         """Record that a step of the program, a child or a write begins, or gets its stored outcome."""
+        handling = self.own(handling)
         self._last_steps[id(handling)] = (handling, self._calls, label)
 
     def task_begins(self, handling: BaseException | None) -> None:
         """Record that the code starts a task or a thread. Any thread may call this."""
-        if handling is not None:
+        if (handling := self.own(handling)) is not None:
             self._tasks_of_handlers.append((handling, self._calls))
 
     def cleanups(self, error: BaseException) -> dict[str, str]:
@@ -253,6 +276,21 @@ def cancels_of_task() -> int:
 def is_own_cancel(error: BaseException, cancels_before: int = 0) -> bool:
     """Return whether an error is a `CancelledError`, although nobody has cancelled the current task since."""
     return isinstance(error, asyncio.CancelledError) and cancels_of_task() <= cancels_before
+
+
+def replaces_cancel(error: BaseException, cancels: type[BaseException] | UnionType = asyncio.CancelledError) -> bool:
+    """Return whether a cleanup has raised an error while it handled a cancel.
+
+    `asyncio.timeout` and a `TaskGroup` do that too, but only with their own cancels.
+    """
+    seen: set[int] = set()  # Code can set the context of an error to itself.
+    while (context := error.__context__) is not None and id(error) not in seen:
+        if isinstance(context, cancels):
+            is_timeout = isinstance(error, TimeoutError) and error.__cause__ is context
+            return not (is_timeout or isinstance(error, BaseExceptionGroup))
+        seen.add(id(error))
+        error = context
+    return False
 
 
 def only_wraps(error: BaseException) -> bool:

@@ -1,0 +1,111 @@
+"""Notice that a step, tool or task ends without an effect that an earlier attempt has begun, as after a new guard."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick._util.caller_thread import running_loop
+from tallystick.errors import TallystickError
+from tallystick.runs.changes.candidates import ADDRESSED
+from tallystick.runs.identity import CHILD, ONCE
+from tallystick.runs.notes import BEGUN, DIVERGED, NoteList
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.races.contestants import contestants_around
+from tallystick.runs.scope import Action, Scope, write_notes_beside
+
+NOTED_EFFECTS: Final = 100
+"""Only this many effects of one step, tool call or task are compared one by one."""
+
+
+class Effects:
+    """The effects of one attempt: its own key, steps with keys or `once_per`, messages and children.
+
+    Args:
+        had_own_key: another note says that an earlier attempt has read its own key.
+    """
+
+    def __init__(self, scope: Scope, label: str, *, had_own_key: bool = False) -> None:
+        self._scope, self._label, self._notes = scope, label, scope.run.replay.notes
+        self._had_own_key = had_own_key
+        self._noted = NoteList(self._notes, ["effects", scope.identity])
+        self._in_handlers = NoteList(self._notes, ["effects in handlers", scope.identity])
+        self._handled: list[BaseException] = []
+        self._names: set[str] = set()
+        self._unnoted: list[tuple[NoteList, str]] = [(self._noted, scope.identity)] if had_own_key else []
+
+    def add(self, action: Action) -> None:
+        """Take a call in the attempt, or in one of its steps. Any thread may call this."""
+        if not (action.uses_key or action.name.startswith(ONCE) or action.label.startswith((*ADDRESSED, CHILD))):
+            return
+        scope, own = self._scope, self._scope.identity
+        # A replay skips a finished step, so that step stands for the effects inside it.
+        name = next((each.inside for each in action.scope.chain[len(scope.chain) :]), action.name)
+        if (name := own if name == scope.inside else name) in self._names:
+            return
+        self._names.add(name)
+        handling = scope.failures.own(action.handling)
+        is_stopped = not isinstance(handling, Exception | None)  # The cleanup after a cancel or a timeout.
+        may_lose = any(scope in each.scope.chain for each in contestants_around(action.scope))
+        if not (is_stopped or may_lose or len(self._names) > NOTED_EFFECTS):
+            self._handled += filter(None, [handling])
+            self._unnoted.append((self._noted if handling is None else self._in_handlers, name))
+        if self._names == {own}:
+            return  # Most steps succeed with only their own key, and shouldn't pay for a note.
+        if running_loop() is scope.run.loop:
+            self._note()
+        else:
+            scope.run.loop.call_soon_threadsafe(self._note)
+
+    async def around(self, function: Callable[[], Awaitable[JSON]]) -> JSON:
+        """Make the attempt, and check its end."""
+        try:
+            result = await function()
+        except Exception as error:
+            self.check_end(error)
+            raise
+        self.check_end(None)
+        return result
+
+    def check_end(self, error: BaseException | None, *, has_warning: bool = False) -> None:
+        """Give the run a warning if this attempt has passed over an effect, or withdraw that of an earlier attempt.
+
+        Args:
+            has_warning: the run has another warning about the effects of this attempt.
+        """
+        scope = self._scope
+        if error is not None:
+            self._note()
+            if any(each in self._handled for each in scope.failures.chain(error)):
+                self._in_handlers.withdraw()  # They were a cleanup, which the next attempt may not need.
+        if has_warning or isinstance(error, TallystickError) or not self._notes.has_any(BEGUN):
+            return
+        if scope.asked_done or scope.open_calls:  # Those calls may yet lead to the effect.
+            return
+        key = digest_of(["dropped effect", scope.identity])
+        if not self._has_dropped():
+            self._notes.withdraw_warnings(filter(None, [self._notes.get(DIVERGED, key)]))
+            return
+        warning = (
+            f"{self._label} had begun an effect in an earlier attempt, but has now ended without it. Its result may "
+            "not mention that effect, or another effect may have happened beside it, so check both. If a condition "
+            "decides about the effect, compute that condition in a step"
+        )
+        self._notes.add_warning(key, warning)
+        if error is None:  # Otherwise, the next attempt may still get there.
+            warn_once(warning)
+
+    def _has_dropped(self) -> bool:
+        earlier = {name for (name,) in (*self._noted.values(), *self._in_handlers.values())}
+        if self._had_own_key:
+            earlier.add(self._scope.identity)
+        missing = map(digest_of, earlier - self._names)
+        return any(each not in self._scope.asked and not self._notes.get(DIVERGED, each) for each in missing)
+
+    def _note(self) -> None:
+        while self._unnoted:
+            noted, name = self._unnoted.pop(0)
+            if noted.add(name):
+                write_notes_beside(self._scope.run)

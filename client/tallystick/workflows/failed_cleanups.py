@@ -1,0 +1,57 @@
+"""Warn of a cleanup after a cancel that fails, or doesn't do what its author expects, where no error would say so."""
+
+from __future__ import annotations
+
+import asyncio
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.call import Call
+from tallystick.runs.identity import function_in
+from tallystick.runs.races.contestants import contestants_around
+from tallystick.runs.retries.failures import replaces_cancel
+from tallystick.runs.retry import mark_final
+from tallystick.runs.scope import Scope
+from tallystick.workflows.cancellation import is_cancel
+from tallystick.workflows.values import Cancelled
+
+
+def check_cleanup_call(call: Call, error: BaseException | None, *, is_run_cancelled: bool) -> None:
+    """Take the end of a call that may undo work, in case the code has made it because it was cut off."""
+    scope, has_lost = call.caller.scope, any(each.is_stopped for each in call.all_contestants)
+    if not is_cancel(call.caller.handling):
+        return
+    is_in_tool = (outer := function_in(scope.inside)).startswith(("tool/", "task/"))
+    if is_cancel(error):
+        if is_in_tool:  # LangGraph cancels a task several times.
+            scope.run.replay.notes.warn(
+                f"{outer} was cut off, and another cancel has stopped the call of {call.label} in its cleanup. Check "
+                "what it has left, and move that cleanup into the workflow"
+            )
+    elif isinstance(error, Exception) and (has_lost or (is_in_tool and is_run_cancelled)):
+        _warn(scope, call.label, error)
+    elif is_in_tool and not (is_run_cancelled or has_lost):
+        scope.run.replay.notes.warn(
+            f"{outer} was cut off, and has called {call.label} in its cleanup. If that undid its earlier steps, a "
+            "retry still counts them as done, so start a new run instead"
+        )
+
+
+def check_cancelled_attempt(attempt: Scope, label: str, error: Exception) -> None:
+    """Take the error of an attempt that was cancelled. If its cleanup has raised that, warn, and end its attempts."""
+    if replaces_cancel(error, asyncio.CancelledError | Cancelled):
+        mark_final(error)
+        _warn(attempt, label, error)
+
+
+def is_in_loser(scope: Scope) -> bool:
+    """Return whether the calling code belongs to a contestant that has been cancelled."""
+    return any(each.is_stopped for each in contestants_around(scope))
+
+
+def _warn(scope: Scope, label: str, error: Exception) -> None:
+    warning = (
+        f"{label} has ended with {type(error).__name__} after a cancel, so a cleanup may be incomplete. Check what the "
+        "cancelled work has left"
+    )
+    # The steps around it end with the same error.
+    scope.run.replay.notes.warn(warning, digest_of(["failed cleanup", scope.chain[1].id if scope.inside else label]))

@@ -1,0 +1,237 @@
+"""A run warns if an effect may have happened, or a cleanup has failed, and neither its result nor its error says so."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+import tallystick
+from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, simulated
+
+pytestmark = pytest.mark.slow
+
+DROPPED = "had begun an effect in an earlier attempt"
+PROGRAM = {}
+
+
+@tallystick.workflow(strict=True)
+async def program(agent):
+    return await PROGRAM["body"](agent)
+
+
+async def warnings_of(client, body, status="done"):
+    PROGRAM["body"] = body
+    async with client.worker(program):
+        await has_status(run := await client.agent("a").start(program, id="run"), status)
+    return (await run.info()).warnings
+
+
+@tallystick.step
+async def by_card(*, effect_key):
+    happened.append("card")
+
+
+@tallystick.step
+async def by_wire(*, effect_key):
+    happened.append("wire")
+
+
+async def with_own_key():
+    assert tallystick.current_run().effect_key
+    happened.append("own key")
+
+
+@tallystick.step
+async def in_inner_step():
+    await with_own_key()
+
+
+async def with_message():
+    await tallystick.current_run().agent.client.agent("bank").send(5)
+
+
+async def nothing():
+    pass
+
+
+@tallystick.step(attempts=1)
+async def declines():
+    raise ValueError
+
+
+@tallystick.step
+async def checkout():
+    attempt = tallystick.current_run().attempt
+    await PROGRAM["ways"][attempt - 1]()
+    if attempt < len(PROGRAM["ways"]):
+        raise ConnectionError
+
+
+@pytest.mark.parametrize("first", [by_card, with_own_key, in_inner_step, with_message])
+@pytest.mark.parametrize("second", [by_wire, nothing, None])
+@simulated()
+async def test_a_step_warns_if_its_next_attempt_goes_another_way(cluster, client, first, second):
+    PROGRAM["ways"] = [first, second or first]
+    warnings = await warnings_of(client, lambda _agent: checkout())
+    assert [DROPPED in each for each in warnings] == [True] * (second is not None)
+
+
+@simulated()
+async def test_so_does_a_step_that_is_a_fallback(cluster, client):
+    async def body(_agent):
+        try:
+            await declines()
+        except ValueError:
+            await checkout()
+
+    PROGRAM["ways"] = [by_card, by_wire]
+    assert [DROPPED in each for each in await warnings_of(client, body)] == [True]
+
+
+@simulated()
+async def test_and_one_in_a_race(cluster, client):
+    PROGRAM["ways"] = [by_card, by_wire]
+    warnings = await warnings_of(client, lambda agent: agent.first(paid=checkout(), late=agent.sleep(3600)))
+    assert [DROPPED in each for each in warnings] == [True]
+
+
+@simulated()
+async def test_and_one_whose_worker_was_killed(cluster, client):
+    async def pays_and_waits():
+        await by_card()
+        await asyncio.Event().wait()
+
+    PROGRAM.update(body=lambda _agent: checkout(), ways=[pays_and_waits, by_wire])
+    async with killed_afterwards(cluster, program):
+        run = await client.agent("a").start(program)
+        await cluster.sleep(5)
+    async with client.worker(program):
+        await has_status(run, "done")
+    assert (happened, [DROPPED in each for each in (await run.info()).warnings]) == (["card", "wire"], [True])
+
+
+@simulated()
+async def test_an_attempt_that_comes_back_to_the_effect_withdraws_the_warning(cluster, client):
+    PROGRAM["ways"] = [by_card, nothing, by_card]
+    assert (await warnings_of(client, lambda _agent: checkout()), happened) == ((), ["card"])
+
+
+@tallystick.step(attempts=1)
+async def fails_with_key(gives_up, *, effect_key):
+    raise tallystick.GiveUp(ConnectionError()) if gives_up else ConnectionError
+
+
+@pytest.mark.parametrize("gives_up", [True, False])
+@simulated()
+async def test_a_run_warns_if_it_hides_the_error_of_a_fallback_that_may_have_paid(cluster, client, gives_up):
+    async def body(_agent):
+        try:
+            await declines()
+        except ValueError:
+            with suppress(ConnectionError):
+                await fails_with_key(gives_up)
+            raise
+
+    warnings = await warnings_of(client, body, "failed")
+    assert ["but may have taken effect" in each for each in warnings] == [True] * (not gives_up)
+
+
+@tallystick.step(attempts=1)
+async def fails_once(name):
+    if name not in happened:
+        happened.append(name)
+        raise ConnectionError
+
+
+@pytest.mark.parametrize("skips_fallback", [True, False])
+@simulated()
+async def test_a_retried_run_warns_if_a_deploy_passes_over_its_fallback(cluster, client, skips_fallback):
+    async def body(_agent):
+        try:
+            await (nothing if skips_fallback and "mail" in happened else declines)()
+        except ValueError:
+            await by_wire()
+        await fails_once("mail")
+
+    await warnings_of(client, body, "failed")
+    async with client.worker(program):
+        run = await client.agent("a").start(program, id="run")
+        await run.retry()
+        await has_status(run, "done")
+    warnings = (await run.info()).warnings
+    assert ["without asking for its stored call" in each for each in warnings] == [True] * skips_fallback
+
+
+@pytest.mark.parametrize("is_own_error", [True, False])
+@simulated()
+async def test_but_not_if_it_passes_over_the_cleanup_after_its_error(cluster, client, is_own_error):
+    async def body(agent):
+        try:
+            await (fails_once.__wrapped__ if is_own_error else fails_once)("mail")
+        except ConnectionError:
+            await by_wire()
+            raise
+        await agent.sleep(3600)
+
+    await warnings_of(client, body, "failed")
+    async with client.worker(program):
+        run = await client.agent("a").start(program, id="run")
+        await run.retry()
+        await run.result(timeout_s=4000)
+    assert (await run.info()).warnings == ()
+
+
+async def undoes_in_vain():
+    try:
+        await asyncio.Event().wait()
+    except asyncio.CancelledError:
+        await PROGRAM["undo"]()
+        raise
+
+
+async def refused_refund():
+    happened.append("refund")
+    raise ConnectionError
+
+
+@pytest.mark.parametrize(
+    ("in_step", "undo"), [(False, declines), (True, declines), (True, refused_refund), (True, by_wire)]
+)
+@simulated()
+async def test_a_run_warns_if_the_cleanup_of_a_loser_fails(cluster, client, in_step, undo):
+    PROGRAM["undo"] = undo
+    work = tallystick.step(undoes_in_vain) if in_step else undoes_in_vain
+    warnings = await warnings_of(client, lambda agent: agent.first(work=work(), late=agent.sleep(1)))
+    assert ["a cleanup may be incomplete" in each for each in warnings] == [True] * (undo is not by_wire)
+
+
+@simulated()
+async def test_a_cancelled_step_gets_no_further_attempt_if_its_cleanup_fails(cluster, client):
+    PROGRAM.update(undo=refused_refund, body=lambda _agent: tallystick.step(undoes_in_vain)())
+    async with client.worker(program):
+        run = await client.agent("a").start(program)
+        await cluster.sleep(5)
+        await run.cancel()
+        await has_status(run, "failed")
+    assert ["a cleanup may be incomplete" in each for each in (await run.info()).warnings] == [True]
+    assert happened == ["refund"]
+
+
+@simulated()
+async def test_nor_does_one_that_a_task_group_has_cancelled(cluster, client):
+    async def body(agent):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(tallystick.step(undoes_in_vain)())
+            await agent.sleep(1)
+            await declines()
+
+    PROGRAM["undo"] = refused_refund
+    await warnings_of(client, body, "failed")
+    assert happened == ["refund"]
+
+
+@simulated()
+async def test_but_a_step_that_has_timed_out_gets_one(cluster, client):
+    PROGRAM["undo"] = refused_refund
+    await warnings_of(client, lambda _agent: tallystick.step(undoes_in_vain, timeout_s=1, attempts=2)(), "failed")
+    assert happened == ["refund", "refund"]
