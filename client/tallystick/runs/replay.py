@@ -71,6 +71,7 @@ from tallystick.runs.races.contestants import (
     record_effect,
     record_new_call,
 )
+from tallystick.runs.races.loose_ends import warn_if_repeated
 from tallystick.runs.retries.after_error import AfterError
 from tallystick.runs.retries.dropped_effects import Effects
 from tallystick.runs.retries.failed_calls import replayed_error, store_failure, to_try_again, warn_before_attempt
@@ -332,6 +333,7 @@ class Replay:
     async def _proceed_in_races(self, call: Call) -> None:
         if not call.has_outcome:
             record_new_call(call.caller.scope)
+            warn_if_repeated(call)
             for each in call.contestants if self.stored.get(call.name) else ():
                 each.loose_ends.call_resumes(call)
             for each in call.contestants if call.does_work and not call.has_lost else ():

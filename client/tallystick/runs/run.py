@@ -35,7 +35,7 @@ from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp, exit_as_error
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
 from tallystick.runs.step_function import StepCall, StepFunction
-from tallystick.runs.threads import HAS_LIMITED_STEPS, POOL_TASK, PoolTask, ThreadCancels
+from tallystick.runs.threads import HAS_LIMITED_STEPS, POOL_TASK, AwaitedThread, PoolTask, ThreadCancels
 
 
 class Run:
@@ -115,7 +115,8 @@ class Run:
                 f"use `await asyncio.to_thread({call.step.label.rpartition('.')[2]}, ...)`"
             )
         if self.is_async_workflow and POOL_TASK.get() is None:
-            POOL_TASK.set(self.cancels.new_task())  # `asyncio.to_thread` gives each function a context of its own.
+            POOL_TASK.set(new := self.cancels.new_task())  # `asyncio.to_thread` gives each function its own context.
+            new.thread = AwaitedThread.current() or new.thread
 
         def invoke(call: StepCall, inner: Scope, filled: Mapping[str, object]) -> JSON:
             with exit_as_error(call.step.label) if self.is_async_workflow else nullcontext():
@@ -149,8 +150,14 @@ class Run:
 
     async def _call(self, caller: Caller, step_call: StepCall, invoke: Invoke) -> JSON:
         """Run a step, or return its result if it is known."""
-        self.check_running()
         step, replay = step_call.step, self.replay
+        if self.has_ended and self.workflow and caller.is_thread:  # Nobody waits for that thread's error.
+            replay.notes.warn(
+                f"a thread of workflow {self.workflow} has called {step.label} after the workflow had ended, as a tool "
+                "may after a deadline, so that call wasn't made. If it is a cleanup, make it by hand, and move it into "
+                "the workflow"
+            )
+        self.check_running()
         if step.takes_state and caller.scope.has_state:
             raise RuntimeError(f"{step.label} takes the state inside a step that has it: pass it on as an argument")
         self._has_steps = True

@@ -38,8 +38,35 @@ _open_runs: Final[dict[object, frozenset[threading.Thread]]] = {}
 """For each run that is open in this process, the threads that existed when it began."""
 
 
+class AwaitedThread:
+    """A function that async code has given to a thread. It is abandoned once a cancel has ended the wait for it."""
+
+    _running: Final = threading.local()
+    is_abandoned = False
+
+    @classmethod
+    def current(cls) -> AwaitedThread | None:
+        """Return the one that this thread is running."""
+        return getattr(cls._running, "value", None)
+
+    def run(self, function: Callable[..., ResultT], *args: object) -> ResultT:
+        """Call the function. No context variable would reach it, since `asyncio.to_thread` has copied the context."""
+        self._running.value = self
+        try:
+            return function(*args)
+        finally:
+            self._running.value = None
+
+    def wait_has_ended(self, future: asyncio.Future[Any]) -> None:
+        """Take the end of the future that the async code awaits."""
+        self.is_abandoned = future.cancelled()
+
+
 class PoolTask:
     """Identifies one call of `RunExecutor.submit`, or another thread on which an async workflow calls steps."""
+
+    def __init__(self) -> None:
+        self.thread = AwaitedThread()
 
 
 POOL_TASK: Final[ContextVar[PoolTask | None]] = ContextVar("tallystick_pool_task", default=None)
@@ -173,6 +200,8 @@ class RunExecutor(ThreadPoolExecutor):
         if scope is not None:  # A pool offers no way to choose the class of its futures.
             result = partial(cancels.result, future.result) if scope.run.workflow else future.result
             vars(future)["result"] = partial(self._result, task, future.done, result)
+            if running_loop():  # asyncio passes a cancel on to this future.
+                vars(future)["cancel"] = partial(_abandon, task, future.cancel)
             if scope.run.workflow and scope.inside:
                 add_job = cast("Any", scope.run.execution).cancellation.add_job
                 with suppress(RuntimeError):  # The client has been closed.
@@ -185,6 +214,11 @@ class RunExecutor(ThreadPoolExecutor):
         if timeout is None and not is_done() and _would_block_steps(self._unfinished, task):
             raise RuntimeError(_BLOCKS_LOOP)
         return result(timeout)
+
+
+def _abandon(task: PoolTask, cancel: Callable[[], bool]) -> bool:
+    task.thread.is_abandoned = True
+    return cancel()
 
 
 def _would_block_steps(unfinished: set[PoolTask], awaited: PoolTask | None = None) -> bool:

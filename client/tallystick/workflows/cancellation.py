@@ -36,7 +36,7 @@ from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Cancelled
 
 THREAD_STEPS_S: Final = 600.0
-"""How long the cleanup of a cancelled run, and the end of any run, wait for a step that still works on a thread."""
+"""How long the cleanup after a cancel, and the end of any run, wait for a step that still works on a thread."""
 
 CANCELLED_TASKS_S: Final = 600.0
 """How long a run whose function has ended waits for its cancelled tasks."""
@@ -106,7 +106,7 @@ class Cancellation:
         self._open: dict[str, int] = {}
         """For each call in progress outside steps, the cancels that its task had before. A `TaskGroup` leaves one."""
         self._returned = 0
-        self._returned_s = self._looked_s = 0.0
+        self._returned_s = self._looked_s = self._requested_s = 0.0
         self._to_reach: set[str] = set()
         """The keys of the calls that were in progress when an earlier execution got the cancel."""
         self._reached: set[str] = set()
@@ -141,7 +141,7 @@ class Cancellation:
         if self._code.is_blocking:
             self.interrupt_waits()
         elif self._code.future is not None and self._delivering is None and not self._suspension.over.done():
-            self._looked_s = self._loop.time()
+            self._looked_s = self._requested_s = self._loop.time()
             with outside_runs():
                 self._delivering = asyncio.create_task(self._deliver_when_due())
 
@@ -151,6 +151,15 @@ class Cancellation:
         if is_missed:
             self._warn_of_other_place()
         return is_missed or self._threads.is_due(None)
+
+    def warn_if_outrun(self) -> None:
+        """Call this when the function has returned. Its cancel may have waited for a call that never came."""
+        if self.is_pending and self._delivering and self._loop.time() - self._requested_s > _QUIET_S:
+            self._notes.warn(
+                f"a run of workflow {self._stored.workflow} was cancelled or timed out during its replay, but has "
+                "returned before it got that cancel, so no cleanup has run. Check what it has left. A replay gets the "
+                "cancel at its next call, so use agent.sleep for timers, and put slow work into steps"
+            )
 
     # The calls of the code
 

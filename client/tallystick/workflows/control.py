@@ -21,6 +21,7 @@ from tallystick.runs.retry import exit_as_error, mark_ordinary
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import workflow_pb2
+from tallystick.workflows.abandoned_threads import AbandonedThreads
 from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
 from tallystick.workflows.cut_waits import CutWaits
@@ -67,6 +68,7 @@ class WorkflowControl:
         self._stored, self._store, self._output, self._delays = stored, store, output, delays
         self._code, self._suspension, self._cancellation = code, suspension, cancellation
         self._cuts, self._restore = cuts, restore
+        self._abandoned = AbandonedThreads(cancellation, suspension)
         self._call_count = 0
         self._entering: list[str] = []
         self.late_spending: Final = LateSpending(stored, output, delays)
@@ -108,8 +110,11 @@ class WorkflowControl:
     async def admit(self, call: Call) -> None:
         if call.caller.scope.inside:
             await self._output.keep_order(call)
+        self._abandoned.stop_loser(call)
         await self._cancellation.admit(call)
         if not call.has_outcome:
+            if _may_undo(call) and not self._cancellation.is_delivered:
+                await self._abandoned.wait_before(call)
             if call.label in WAITS:
                 call.caller.scope.run.replay.divergence.mix_ups.has_waited = True
             note_if_in_handler(call)
@@ -152,6 +157,7 @@ class WorkflowControl:
         self._output.begin_attempt(scope, int(call.found is not None))
         is_parallel = asyncio.current_task() is not self._code.main  # `Code` guards the function's own task.
         is_cleanup = self._cancellation.is_delivered or is_in_loser(scope)
+        self._abandoned.attempt_begins(call)
         try:
             with (
                 self._suspension.in_step(scope, is_thread=call.caller.is_thread),
@@ -164,6 +170,7 @@ class WorkflowControl:
                 check_cancelled_attempt(scope, call.label, error)
             raise
         finally:
+            self._abandoned.attempt_ends(call)
             await self._suspension.check_not_held(scope)
         try:
             await self._output.flush(scope)
@@ -211,6 +218,7 @@ class WorkflowControl:
             if call.caller.handling is not None and _may_undo(call) and not self._suspension.over.done():
                 check_cleanup_call(call, error, is_run_cancelled=self._cancellation.is_delivered)
         finally:
+            self._abandoned.call_ends(call, error)
             self._cancellation.call_ends(call, error)
             self._count_call(call, -1)
 
@@ -232,7 +240,8 @@ class WorkflowControl:
         """Add an event to the output. Any thread may call this."""
         if self._suspension.over.done() and not scope.run.has_ended:
             raise Suspended
-        scope.run.check_running()
+        if kind != workflow_pb2.OUTPUT_KIND_USAGE or not scope.inside or self._suspension.over.done():
+            scope.run.check_running()  # The run's end waits for a step on a thread, and counts its usage.
         if kind == workflow_pb2.OUTPUT_KIND_VALUE and scope.inside:
             self._cancellation.raise_in_thread(scope.inside)
         self._output.add(scope, kind, value)
@@ -256,6 +265,7 @@ class WorkflowControl:
         self._cancellation.rests(call)
         await self._delays.wait(call, pause_s)
         if call.caller.is_thread:
+            self._abandoned.stop_loser(call)
             await self._cancellation.admit(call)
 
     def _check_order(self, call: Call) -> None:

@@ -392,6 +392,7 @@ class Execution:
             if self.cancellation.was_missed():  # An earlier execution may have cleaned up.
                 return workflow_pb2.RUN_STATUS_CANCELLED, None
             if self._stored.has_run_before:
+                self.cancellation.warn_if_outrun()
                 await self._replay.divergence.warn_of_unasked(scope)
                 await self._replay.outdated.check_end(scope, has_result=result is not None)
             if test := UNDER_TEST.get():

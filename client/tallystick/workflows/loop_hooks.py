@@ -12,7 +12,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Executor, Future
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from typing import Any, Final, cast
 from weakref import WeakSet
 
@@ -21,6 +21,7 @@ from tallystick.runs.changes.newest_outcomes import TaskNode
 from tallystick.runs.current import CURRENT
 from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.races.contestants import contestants_around
+from tallystick.runs.threads import AwaitedThread
 
 _hooked: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
 
@@ -49,6 +50,14 @@ def hook(loop: asyncio.AbstractEventLoop) -> None:
     def run_in_executor(executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         if (caller := CURRENT.get()) is not None:
             caller.failures.task_begins(sys.exception())
+        if not (caller and caller.run.workflow and isinstance(executor, ThreadPoolExecutor | None)):
+            return start_job(executor, func, *args)
+        thread = AwaitedThread()
+        future = start_job(executor, thread.run, func, *args)
+        future.add_done_callback(thread.wait_has_ended)
+        return future
+
+    def start_job(executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         # The job belongs to the step that the code has entered, and not to a graph's task inside that step.
         if (scope := CURRENT.variable.get()) is None or not (scope.inside and scope.run.workflow):
             return plain_job(executor, func, *args)

@@ -22,6 +22,7 @@ class Cancelled(BaseException):
 
     Steps that the code calls afterwards still run, so it can clean up in `finally`.
 
+    The thread of a loser of `Agent.first` gets it in the same way.
     The waits of a durable agent's plain `def` tool also raise it once that call has been cut off, as by a deadline.
     """
 

@@ -235,3 +235,52 @@ async def test_but_a_step_that_has_timed_out_gets_one(cluster, client):
     PROGRAM["undo"] = refused_refund
     await warnings_of(client, lambda _agent: tallystick.step(undoes_in_vain, timeout_s=1, attempts=2)(), "failed")
     assert happened == ["refund", "refund"]
+
+
+@tallystick.step
+async def pays_slowly(*, effect_key):
+    happened.append(effect_key)
+    await asyncio.sleep(10 if len(happened) == 1 else 0)
+
+
+@tallystick.step
+async def pays_in_inner_step():
+    await pays_slowly()
+
+
+@pytest.mark.parametrize("pay", [pays_slowly, pays_in_inner_step])
+@pytest.mark.parametrize("undoes", [True, False])
+@simulated()
+async def test_a_run_warns_if_it_repeats_an_effect_that_has_lost_a_race(cluster, client, pay, undoes):
+    async def work():
+        try:
+            await pay()
+        except asyncio.CancelledError:
+            await (by_wire if undoes else nothing)()
+            raise
+
+    async def body(agent):
+        while (await agent.first(paid=work(), late=agent.sleep(1)))[0] == "late":
+            await agent.sleep(60)
+
+    PROGRAM["body"] = body
+    async with client.worker(program):
+        await (run := await client.agent("a").start(program)).result(timeout_s=600)
+    assert sum("may have happened twice" in each for each in (await run.info()).warnings) == (not undoes)
+
+
+@simulated()
+async def test_a_run_warns_if_its_replay_returns_before_it_gets_the_cancel(cluster, client):
+    async def body(_agent):
+        await by_card()
+        await asyncio.sleep(30)
+
+    PROGRAM["body"] = body
+    async with killed_afterwards(cluster, program):
+        run = await client.agent("a").start(program)
+        await cluster.sleep(5)
+    async with client.worker(program):
+        await cluster.sleep(10)
+        await run.cancel()
+        await has_status(run, "done")
+    assert ["before it got that cancel" in each for each in (await run.info()).warnings] == [True]

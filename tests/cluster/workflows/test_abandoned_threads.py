@@ -1,0 +1,197 @@
+"""Nothing overtakes a step on a thread after a race or a `TaskGroup` has cancelled the wait for it."""
+
+import asyncio
+import threading
+import time
+
+import pytest
+
+import tallystick
+import tallystick.sync
+from tallystick.workflows import abandoned_threads, execution
+from tests.wait import WITHIN_S, until, until_sync
+
+pytestmark = pytest.mark.slow
+
+effects = []
+may_finish = threading.Event()
+PROGRAM = {}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    path = tmp_path_factory.mktemp("abandoned") / "store"
+    with tallystick.sync.connect(path, timeout_s=60) as keeping_the_node:
+        keeping_the_node.agent("any").get_state()
+        yield path
+
+
+@pytest.fixture
+async def execute(folder, request, monkeypatch):
+    monkeypatch.setattr(execution, "WAITING_S", 0.05)
+    effects.clear()
+    may_finish.clear()
+
+    async def execute(body):
+        PROGRAM["body"] = body
+        run = await client.agent(tallystick.quote(request.node.name)).start(program)
+        await run.result(timeout_s=WITHIN_S)
+        return await run.info()
+
+    async with tallystick.connect(folder, timeout_s=60) as client, client.worker(program):
+        yield execute
+        may_finish.set()
+
+
+@tallystick.workflow(strict=True)
+async def program(agent):
+    await PROGRAM["body"](agent)
+
+
+def slow_booking():
+    effects.append("begun")
+    assert may_finish.wait(WITHIN_S)
+    time.sleep(0.3)  # A release that didn't wait would come first.
+    effects.append("booked")
+
+
+@tallystick.step
+def book(*, effect_key):
+    slow_booking()
+
+
+@tallystick.step
+async def book_in_thread(*, effect_key):
+    await asyncio.to_thread(slow_booking)
+
+
+@tallystick.step
+async def release(*, effect_key):
+    effects.append("released")
+
+
+@tallystick.step
+def record(what):
+    effects.append(what)
+
+
+@tallystick.step
+async def deadline():
+    await until(lambda: "begun" in effects)
+
+
+BOOKINGS = {
+    "to_thread": lambda _agent: asyncio.to_thread(book),
+    "step": lambda _agent: book_in_thread(),
+    "pool": lambda agent: asyncio.wrap_future(agent.executor().submit(book)),
+}
+
+
+async def book_or_release(agent, how):
+    try:
+        await BOOKINGS[how](agent)
+    except asyncio.CancelledError:
+        may_finish.set()
+        await release()
+        raise
+
+
+@pytest.mark.parametrize("how", BOOKINGS)
+async def test_the_cleanup_of_a_loser_waits_for_its_thread(execute, how):
+    await execute(lambda agent: agent.first(work=book_or_release(agent, how), late=deadline()))
+    assert effects == ["begun", "booked", "released"]
+
+
+@pytest.mark.parametrize("how", BOOKINGS)
+async def test_so_does_the_cleanup_in_a_task_group(execute, how):
+    async def body(agent):
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(book_or_release(agent, how))
+            await deadline()
+            task.cancel()
+
+    await execute(body)
+    assert effects == ["begun", "booked", "released"]
+
+
+@pytest.mark.parametrize("how", ["to_thread", "step"])
+async def test_after_a_race_only_effects_wait(execute, how):
+    async def body(agent):
+        await agent.first(work=BOOKINGS[how](agent), late=deadline())
+        await asyncio.to_thread(record, "too late")
+        may_finish.set()
+        await release()
+
+    await execute(body)
+    assert effects == ["begun", "too late", "booked", "released"]
+
+
+async def test_that_wait_has_a_limit(execute, monkeypatch):
+    async def body(agent):
+        await agent.first(work=asyncio.to_thread(book), late=deadline())
+        await release()
+        may_finish.set()
+
+    monkeypatch.setattr(abandoned_threads, "THREAD_STEPS_S", 0.1)
+    info = await execute(body)
+    assert effects == ["begun", "released", "booked"]
+    assert ["no longer waits for the cancelled step" in each for each in info.warnings] == [True]
+
+
+@pytest.mark.parametrize(("is_shielded", "then"), [(False, "cleaned up"), (True, "paid")])
+async def test_the_thread_of_a_loser_gets_the_cancel_at_its_next_call(execute, is_shielded, then):
+    def books_and_pays():
+        try:
+            book()
+            record("paid")
+        except tallystick.Cancelled:
+            record("cleaned up")
+            raise
+
+    async def work():
+        await (asyncio.shield if is_shielded else asyncio.ensure_future)(asyncio.to_thread(books_and_pays))
+
+    async def body(agent):
+        await agent.first(work=work(), late=deadline())
+        may_finish.set()
+        await until(lambda: len(effects) == 3)
+
+    await execute(body)
+    assert effects == ["begun", "booked", then]
+
+
+async def test_a_replay_does_not_begin_a_step_that_has_lost(folder):
+    async def body(agent):
+        await agent.first(work=asyncio.to_thread(book), late=deadline())
+        effects.append("raced")
+        await asyncio.to_thread(record, "stored")
+        await until(lambda: effects.count("raced") == 2)
+        await asyncio.sleep(0.3)  # The loser would begin meanwhile.
+
+    effects.clear()
+    may_finish.clear()
+    PROGRAM["body"] = body
+    async with tallystick.connect(folder, timeout_s=60) as client:
+        async with client.worker(program, grace_s=0.2):
+            run = await client.agent("replayed").start(program)
+            await until(lambda: "stored" in effects)
+        may_finish.set()
+        async with client.worker(program):
+            await run.result(timeout_s=WITHIN_S)
+        await until(lambda: "booked" in effects)
+        assert ["may not have run" in each for each in (await run.info()).warnings] == [True]
+    assert effects.count("begun") == 1
+
+
+async def test_a_thread_that_outlives_its_workflow_can_report_usage_but_makes_no_further_call(execute):
+    @tallystick.step(attempts=1)
+    def holds_room():
+        effects.append("begun")
+        run = execution.current_execution().run
+        until_sync(lambda: run.has_ended)
+        tallystick.usage(dollars=1)
+        record("released")
+
+    info = await execute(lambda agent: agent.first(work=asyncio.to_thread(holds_room), late=deadline()))
+    assert (effects, info.usage["dollars"]) == (["begun"], 1)
+    assert ["so that call wasn't made" in each for each in info.warnings] == [True]
