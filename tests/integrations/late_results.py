@@ -44,6 +44,10 @@ async def check_late_result(endpoints, namespace, turn, conversation):
         assert (len(runs), [*(await run.info()).warnings]) == (1, [])
 
 
+async def is_warned_of_thread(run):
+    return any("hasn't finished" in each for each in (await run.info()).warnings)
+
+
 async def check_result_after_deadline(endpoints, namespace, turn, *, then_waits):
     """Let `turn(agent, tool)` lose a race while its blocking tool is paying. Return the run's warning."""
     may_end, runs, winners, world.is_down = threading.Event(), [], [], False
@@ -72,6 +76,7 @@ async def check_result_after_deadline(endpoints, namespace, turn, *, then_waits)
         await until(lambda: winners and (then_waits or runs[0].has_ended))
         if then_waits:  # This gives the run the chance to be suspended too early.
             await asyncio.wait([runs[0].execution.suspension.over], timeout=2)
+        await until(lambda: is_warned_of_thread(run))  # That warning would stay if the worker were killed now.
         may_end.set()
         if then_waits:
             await has_status(run, "waiting")

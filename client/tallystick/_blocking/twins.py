@@ -2335,8 +2335,9 @@ class SyncAgent:
         `finally` block that it has entered by itself, so put a cleanup that must happen around the race.
 
         Nothing can interrupt a step that works on a thread. In a workflow, the loser's cleanup waits up to ten minutes
-        for such a step, and the thread gets `Cancelled` at its next call. If the step has `effect_key` or `once_per`,
-        the run's later effects wait for it too. The race itself doesn't.
+        for such a step, which gets no further attempt. If the step has `effect_key` or `once_per`, the run's later
+        effects wait for it too. The race itself doesn't. The thread's further steps are made, and an effect among them
+        gives the run a warning.
 
         A loser's cleanup continues after a crash, unless it is inside a step. In that case the run gets a warning, as
         it does if a cancel of the whole race interrupts a cleanup. It also gets one if a loser has finished a step with

@@ -116,15 +116,16 @@ def step(
             change between replays, as a prompt does with a deploy, and need not be JSON. With `()`, calls are known
             only as the first, second and third, so they must not overlap.
         attempts: How often a failing call is tried. The default is 5, or 1 for a step that has `once_per` but neither
-            `effect_key` nor `retry_on`. To end the attempts early, use `raise tallystick.GiveUp(error)`.
+            `effect_key` nor `retry_on`. To end the attempts early, use `raise tallystick.GiveUp(error)`. The last
+            error of an inner step ends them too, since that step has had its own attempts.
         retry_on: The error classes to retry. You can also pass a function that gets the error and returns True, False
             or the seconds to wait, up to an hour. By default, all errors are retried except `TypeError`, `NameError`,
             `AttributeError` and the signals of agent frameworks, such as `ModelRetry` or a limit on turns.
             Tallystick's own errors aren't retried, unless the step of a workflow can't reach a
             vault or another store. See also `tallystick.is_transient`.
         backoff: The first pause in seconds, which doubles with each attempt up to a minute. You can also pass a
-            function that gets the number of the failed attempt and returns the pause. If the error's response has a
-            longer `Retry-After`, the step waits for that long, up to an hour.
+            function that gets the number of the failed attempt and returns the pause, which can last at most a year. If
+            the error's response has a longer `Retry-After`, the step waits for that long, up to an hour.
         timeout_s: The time limit of each attempt in seconds, for an `async def` only. An attempt that takes longer
             fails with `TimeoutError`, although its effect may have happened.
         limit: A `tallystick.Limit`, of which each attempt takes a permit. The wait doesn't count for `timeout_s`.

@@ -104,6 +104,10 @@ class ThreadCancels:
         """Return whether a task of a cancelled run gets the cancel at its next call."""
         return task not in self._taken and (task in self._earlier or task in self._passed_to)
 
+    def has_reached(self, task: PoolTask | None) -> bool:
+        """Return whether a task has got the run's cancel, or will get it."""
+        return self.error is not None and (task in self._taken or self.is_due(task))
+
     def take(self, task: PoolTask | None, error: type[BaseException]) -> None:
         """Record that a task gets the cancel."""
         self.error = error
@@ -217,7 +221,8 @@ class RunExecutor(ThreadPoolExecutor):
 
 
 def _abandon(task: PoolTask, cancel: Callable[[], bool]) -> bool:
-    task.thread.is_abandoned = True
+    if running_loop() and not asyncio.current_task():  # asyncio does this in a callback, and a program in a task.
+        task.thread.is_abandoned = True
     return cancel()
 
 

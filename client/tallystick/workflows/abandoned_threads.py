@@ -6,11 +6,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
-from weakref import WeakSet
 
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_of_program
+from tallystick.runs.races.loose_ends import warn_of_skipped_cleanup
 from tallystick.runs.threads import POOL_TASK, AwaitedThread
 from tallystick.workflows.cancellation import THREAD_STEPS_S, Cancellation, is_cancel
 from tallystick.workflows.suspension import Suspension
@@ -28,27 +30,46 @@ class AbandonedThreads:
         """The blocking steps that are in an attempt, abandoned or not."""
         self._cancelled: set[Call] = set()
         """The async steps that were cancelled while they had work on a thread."""
-        self._stopped: Final[WeakSet[AwaitedThread]] = WeakSet()
+        self._awaited: set[Call] = set()
+        """The calls in progress on threads that weren't abandoned when those calls began."""
 
-    def stop_loser(self, call: Call) -> None:
-        """Raise `Cancelled` in the first new call that the thread of a race's loser makes after the race's cancel."""
-        task = POOL_TASK.get() if call.caller.is_thread and call.has_lost else None
-        if task and task.thread.is_abandoned and task.thread not in self._stopped and not call.has_outcome:
-            self._stopped.add(task.thread)
-            call.contestants[0].loose_ends.warn_of_stopped_thread(call)
+    def call_begins(self, call: Call) -> None:
+        """Record a call. It may be the cleanup of a thread that is already abandoned."""
+        if call.caller.is_thread and not _is_abandoned(call):
+            self._awaited.add(call)
+
+    def check(self, call: Call) -> None:
+        """Raise `Cancelled` in a call that was abandoned outside an attempt. Warn of an effect that began later."""
+        scope, replay = call.caller.scope, call.caller.scope.run.replay
+        if call.has_outcome or not _is_abandoned(call) or (scope.inside and not call.has_lost):
+            return
+        if scope.run.cancels.has_reached(POOL_TASK.get()):
+            return  # The run's own cancel must not come twice.
+        was_interrupted = replay.was_interrupted(call) and not call.attempts
+        if was_interrupted:
+            warn_of_skipped_cleanup(call, "a thread")
+        if was_interrupted or call in self._awaited:
             raise Cancelled
+        if replay.is_effect(call) and call.caller.handling is None:
+            replay.notes.warn(
+                f"a thread has called {call.label} after the wait for it was cancelled, since nothing can "
+                "stop a thread. Unless that call is its cleanup, check the effect, and give each step its own thread"
+            )
 
-    def attempt_begins(self, call: Call) -> None:
-        """Record that the function of a step is called."""
+    @contextmanager
+    def attempting(self, call: Call) -> Iterator[None]:
+        """Count the block as an attempt. Its thread may have been abandoned during a pause or the wait for a permit."""
+        self.check(call)
         if call.caller.is_thread and (task := POOL_TASK.get()):
             self._blocking[call] = task.thread
-
-    def attempt_ends(self, call: Call) -> None:
-        """Record that this function has returned or raised."""
-        self._blocking.pop(call, None)
+        try:
+            yield
+        finally:
+            self._blocking.pop(call, None)
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call. An adapter sees to the threads of its own tools."""
+        self._awaited.discard(call)
         if is_cancel(error) and self._cancellation.open_job(call.name) and is_of_program(call.caller.scope, call.label):
             self._cancelled.add(call)
 
@@ -70,12 +91,16 @@ class AbandonedThreads:
             )
 
     def _still_ahead_of(self, call: Call) -> Call | None:
-        scope, task = call.caller.scope, POOL_TASK.get()
+        scope = call.caller.scope
         is_effect, around = scope.run.replay.is_effect, {each.inside for each in scope.chain}
-        if call.caller.is_thread and task and task.thread.is_abandoned:
+        if _is_abandoned(call):
             return None  # Two such threads would wait for each other.
         self._cancelled = {each for each in self._cancelled if self._cancellation.open_job(each.name)}
         abandoned = [*self._cancelled, *(each for each, thread in self._blocking.items() if thread.is_abandoned)]
         is_cleanup = is_cancel(call.caller.handling) or call.has_lost
         ahead = (each for each in abandoned if is_cleanup or (is_effect(call) and is_effect(each)))
         return next((each for each in ahead if each.name not in around), None)
+
+
+def _is_abandoned(call: Call) -> bool:
+    return call.caller.is_thread and (task := POOL_TASK.get()) is not None and task.thread.is_abandoned

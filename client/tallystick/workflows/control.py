@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from typing import Final, cast
 from weakref import WeakSet
 
@@ -28,7 +28,7 @@ from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.delays import Delays
 from tallystick.workflows.direct_model_calls import DirectModelCalls
 from tallystick.workflows.ending import Ending
-from tallystick.workflows.failed_cleanups import check_cancelled_attempt, check_cleanup_call, is_in_loser
+from tallystick.workflows.failed_cleanups import SkippedCalls, check_cancelled_attempt, check_cleanup_call, is_in_loser
 from tallystick.workflows.late_spending import LateSpending
 from tallystick.workflows.new_errors import note_if_in_handler
 from tallystick.workflows.restores import Restore
@@ -69,6 +69,7 @@ class WorkflowControl:
         self._code, self._suspension, self._cancellation = code, suspension, cancellation
         self._cuts, self._restore = cuts, restore
         self._abandoned = AbandonedThreads(cancellation, suspension)
+        self.skipped_calls: Final = SkippedCalls()
         self._call_count = 0
         self._entering: list[str] = []
         self.late_spending: Final = LateSpending(stored, output, delays)
@@ -85,6 +86,7 @@ class WorkflowControl:
 
     async def call_begins(self, call: Call) -> None:
         self._count_call(call, 1)
+        self._abandoned.call_begins(call)
         await self._suspension.check_not_over()
         main = self._code.main
         if self._cancellation.is_delivered and main is not None and asyncio.current_task() is main:
@@ -110,7 +112,7 @@ class WorkflowControl:
     async def admit(self, call: Call) -> None:
         if call.caller.scope.inside:
             await self._output.keep_order(call)
-        self._abandoned.stop_loser(call)
+        self._abandoned.check(call)
         await self._cancellation.admit(call)
         if not call.has_outcome:
             if _may_undo(call) and not self._cancellation.is_delivered:
@@ -146,8 +148,10 @@ class WorkflowControl:
             call.has_paused = True
         return self._delays.failed_attempts(call)
 
-    def attempting(self, call: Call) -> AbstractContextManager[None]:
-        return self.ending.attempting(call)
+    @contextmanager
+    def attempting(self, call: Call) -> Iterator[None]:
+        with self.ending.attempting(call), self._abandoned.attempting(call):
+            yield
 
     async def attempt(self, call: Call, scope: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
         self.ending.enters(call, scope)
@@ -157,7 +161,6 @@ class WorkflowControl:
         self._output.begin_attempt(scope, int(call.found is not None))
         is_parallel = asyncio.current_task() is not self._code.main  # `Code` guards the function's own task.
         is_cleanup = self._cancellation.is_delivered or is_in_loser(scope)
-        self._abandoned.attempt_begins(call)
         try:
             with (
                 self._suspension.in_step(scope, is_thread=call.caller.is_thread),
@@ -170,7 +173,6 @@ class WorkflowControl:
                 check_cancelled_attempt(scope, call.label, error)
             raise
         finally:
-            self._abandoned.attempt_ends(call)
             await self._suspension.check_not_held(scope)
         try:
             await self._output.flush(scope)
@@ -215,6 +217,8 @@ class WorkflowControl:
             self._suspension.raise_if_lost(error)  # The look-up may have failed.
             if is_cancel(error):
                 self._cancellation.note_cancel(call)
+            if call.caller.is_thread and _may_undo(call) and not self._suspension.over.done():
+                self.skipped_calls.call_ends(call, error)
             if call.caller.handling is not None and _may_undo(call) and not self._suspension.over.done():
                 check_cleanup_call(call, error, is_run_cancelled=self._cancellation.is_delivered)
         finally:
@@ -265,7 +269,6 @@ class WorkflowControl:
         self._cancellation.rests(call)
         await self._delays.wait(call, pause_s)
         if call.caller.is_thread:
-            self._abandoned.stop_loser(call)
             await self._cancellation.admit(call)
 
     def _check_order(self, call: Call) -> None:

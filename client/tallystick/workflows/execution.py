@@ -39,7 +39,7 @@ from tallystick.runs.replay import Replay
 from tallystick.runs.retries.failed_calls import record_end
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run, recorded
-from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.scope import CURRENT, WAKE_ITERATIONS, Scope
 from tallystick.runs.step_function import Unfreezing
 from tallystick.runs.stored_errors import stored_error
 from tallystick.runs.threads import watching_threads
@@ -468,6 +468,9 @@ class Execution:
         self.run.has_ended = True
         await self.cancellation.wait_for_threads(since_s=self._ended_s)  # The agent's next run must not overtake them.
         if notes := self._replay.notes.of_kind(DIVERGED):  # They have the run's warnings.
+            for _ in range(WAKE_ITERATIONS):  # A task that has waited for those threads may withdraw its warning.
+                await asyncio.sleep(0)
+            self.control.skipped_calls.log()
             for warning in turn_warnings(each.value for each in notes):
                 warn_once(warning)
             await self._replay.notes.write()

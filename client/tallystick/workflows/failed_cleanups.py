@@ -3,16 +3,56 @@
 from __future__ import annotations
 
 import asyncio
+from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
 from tallystick.runs.identity import function_in
+from tallystick.runs.notes import DIVERGED
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_around
 from tallystick.runs.retries.failures import replaces_cancel
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
+from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.cancellation import is_cancel
 from tallystick.workflows.values import Cancelled
+
+
+class SkippedCalls:
+    """Warns if a thread gets its cancel in a call that may be the first of a `finally` block, and then makes no other.
+
+    A thread can't get the cancel during a step, so it may leave a `try` block in the ordinary way before it does.
+    """
+
+    def __init__(self) -> None:
+        self._last_labels: WeakKeyDictionary[object, str] = WeakKeyDictionary()
+        self._warnings: dict[tuple[Scope, object], str] = {}
+        """By scope and thread, the key of the run's warning."""
+
+    def call_ends(self, call: Call, error: BaseException | None) -> None:
+        """Take the end of a call on a thread that may undo work."""
+        scope, task = call.caller.scope, POOL_TASK.get()
+        notes, thread = scope.run.replay.notes, task or self
+        last, self._last_labels[thread] = self._last_labels.get(thread), call.label
+        if isinstance(call.caller.handling, Cancelled) and (key := self._warnings.pop((scope, thread), None)):
+            notes.withdraw_warnings(filter(None, [notes.get(DIVERGED, key)]))
+        if not isinstance(error, Cancelled) or call.attempts or scope.run.replay.stored.get(call.name):
+            return
+        if last == call.label or (task and last is None and not scope.inside):
+            return  # It is the next item of a loop, or all that its thread does.
+        key = self._warnings[scope, thread] = digest_of(["skipped call", call.name])
+        notes.add_warning(
+            key,
+            f"blocking code has got a cancel in its call of {call.label}, so that call wasn't made. If it is a cleanup "
+            "in a `finally` block, make it by hand, and end the `try` block with a call such as agent.now()",
+        )
+
+    def log(self) -> None:
+        """Log the warnings that remain at the run's end."""
+        for (scope, _), key in self._warnings.items():
+            if note := scope.run.replay.notes.get(DIVERGED, key):
+                warn_once(note.value["warning"])
 
 
 def check_cleanup_call(call: Call, error: BaseException | None, *, is_run_cancelled: bool) -> None:

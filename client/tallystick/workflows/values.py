@@ -20,9 +20,11 @@ _LATEST_UNIX_MS: Final = 253_402_214_400_000
 class Cancelled(BaseException):
     """Raised once in each thread of a cancelled workflow, at its next call. Async code gets `asyncio.CancelledError`.
 
-    Steps that the code calls afterwards still run, so it can clean up in `finally`.
+    Steps that the code calls afterwards still run, so it can clean up in `finally`. But if the cancel comes during the
+    last step of the `try` block, the next call is that of the cleanup, which then isn't made. The run warns of that,
+    unless the thread then begins another cleanup. So end the `try` block with a call such as `agent.now()`.
 
-    The thread of a loser of `Agent.first` gets it in the same way.
+    If `Agent.first` or a `TaskGroup` cancels the wait for a thread, its current step raises it in place of an attempt.
     The waits of a durable agent's plain `def` tool also raise it once that call has been cut off, as by a deadline.
     """
 

@@ -138,15 +138,18 @@ async def test_that_wait_has_a_limit(execute, monkeypatch):
     assert ["no longer waits for the cancelled step" in each for each in info.warnings] == [True]
 
 
-@pytest.mark.parametrize(("is_shielded", "then"), [(False, "cleaned up"), (True, "paid")])
-async def test_the_thread_of_a_loser_gets_the_cancel_at_its_next_call(execute, is_shielded, then):
+@pytest.mark.parametrize("is_shielded", [True, False])
+async def test_the_thread_of_a_loser_finishes_its_work_with_a_warning(execute, is_shielded):
+    @tallystick.step
+    def pay(*, effect_key):
+        effects.append("paid")
+
     def books_and_pays():
         try:
             book()
-            record("paid")
-        except tallystick.Cancelled:
+            pay()
+        finally:
             record("cleaned up")
-            raise
 
     async def work():
         await (asyncio.shield if is_shielded else asyncio.ensure_future)(asyncio.to_thread(books_and_pays))
@@ -154,10 +157,11 @@ async def test_the_thread_of_a_loser_gets_the_cancel_at_its_next_call(execute, i
     async def body(agent):
         await agent.first(work=work(), late=deadline())
         may_finish.set()
-        await until(lambda: len(effects) == 3)
+        await until(lambda: "cleaned up" in effects)
 
-    await execute(body)
-    assert effects == ["begun", "booked", then]
+    info = await execute(body)
+    assert effects == ["begun", "booked", "paid", "cleaned up"]
+    assert ["nothing can stop a thread" in each for each in info.warnings] == [True] * (not is_shielded)
 
 
 async def test_a_replay_does_not_begin_a_step_that_has_lost(folder):
@@ -195,3 +199,54 @@ async def test_a_thread_that_outlives_its_workflow_can_report_usage_but_makes_no
     info = await execute(lambda agent: agent.first(work=asyncio.to_thread(holds_room), late=deadline()))
     assert (effects, info.usage["dollars"]) == (["begun"], 1)
     assert ["so that call wasn't made" in each for each in info.warnings] == [True]
+
+
+async def test_a_step_whose_task_was_cancelled_gets_no_further_attempt(execute):
+    @tallystick.step(backoff=1)
+    def books_later(*, effect_key):
+        effects.append("begun" if not effects else "booked")
+        raise ConnectionError
+
+    def on_thread():
+        try:
+            books_later()
+        finally:
+            effects.append("ended")
+
+    async def body(_agent):
+        task = asyncio.create_task(asyncio.to_thread(on_thread))
+        await until(lambda: effects)
+        task.cancel()
+        await asyncio.sleep(0)
+        effects.append("cancelled")
+        await until(lambda: "ended" in effects)
+
+    await execute(body)
+    assert effects[effects.index("cancelled") :] == ["cancelled", "ended"]
+
+
+async def test_a_loser_that_waits_for_a_permit_does_not_begin_after_its_cleanup(execute):
+    limit = tallystick.Limit("one-room", concurrency=1)
+
+    @tallystick.step(limit=limit)
+    def books(who, *, effect_key):
+        effects.append("begun" if who == "first" else who)
+        assert may_finish.wait(WITHIN_S)
+
+    def second():
+        try:
+            books("second")
+        finally:
+            effects.append("ended")
+
+    async def body(agent):
+        first = asyncio.create_task(asyncio.to_thread(books, "first"))
+        await deadline()
+        await agent.first(work=asyncio.to_thread(second), late=agent.sleep(0.5))
+        await release()
+        may_finish.set()
+        await first
+        await until(lambda: "ended" in effects)
+
+    await execute(body)
+    assert "second" not in effects

@@ -345,3 +345,25 @@ async def test_the_thread_of_a_step_that_has_lost_keeps_its_run_and_its_key(fold
     async with tallystick.connect(folder, timeout_s=60) as client:
         await client.agent("impatient").run(impatient)
     assert keys == [keys[0], keys[0]]
+
+
+@tallystick.workflow
+def tidies_up_finally(agent, ends_with_call):
+    try:
+        outlast_cancel(0)
+        if ends_with_call:
+            agent.now()
+    finally:
+        tidy_up("undone")
+
+
+@pytest.mark.parametrize("ends_with_call", [True, False])
+def test_a_run_warns_if_its_cancel_takes_the_place_of_a_cleanup(client, ends_with_call):
+    with client.worker(tidies_up_finally):
+        run = client.agent(f"finally/{ends_with_call}").start(tidies_up_finally, ends_with_call)
+        until_sync(lambda: effects)
+        run.cancel()
+        with pytest.raises(tallystick.RunCancelled):
+            run.result(timeout_s=WITHIN_S)
+    assert ("undone" in effects) == ends_with_call
+    assert ["so that call wasn't made" in each for each in run.info().warnings] == [True] * (not ends_with_call)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 from langchain_core.messages import AIMessage
+from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
 
 import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
@@ -56,6 +58,23 @@ async def test_a_run_warns_if_its_graph_loses_or_stores_a_secret(
     graph = builder.compile(new_saver() if has_own_saver else None)
     warnings = await run_with_secret(endpoints, namespace, monkeypatch, lambda agent: run_graph(agent, graph, {}))
     assert [warning in each for each in warnings] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize("was_stored", [True, False])
+async def test_a_run_warns_if_a_tool_gets_a_placeholder(endpoints, namespace, monkeypatch, was_stored):
+    given = []
+
+    @tool
+    def log_in(key: str) -> None:
+        """Log in with a key."""
+        given.append(key)
+
+    key = "{{secret:env:CRM_KEY }}" if was_stored else VALUE
+    reply = AIMessage("", tool_calls=[{"id": "a", "name": "log_in", "args": {"key": key}}])
+    builder = StateGraph(MessagesState).add_sequence([("model", lambda _: {"messages": [reply]}), ToolNode([log_in])])
+    graph = builder.add_edge(START, "model").compile()
+    warnings = await run_with_secret(endpoints, namespace, monkeypatch, lambda agent: run_graph(agent, graph, {}))
+    assert (given, ["gets a placeholder" in each for each in warnings]) == ([key], [True] * was_stored)
 
 
 async def test_a_secret_in_a_stream_is_redacted_and_text_that_only_begins_like_it_stays(

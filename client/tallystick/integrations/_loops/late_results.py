@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -20,11 +20,16 @@ from tallystick.errors import NotFound
 from tallystick.integrations._loops.ends import LoopEnd
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.log import returning
-from tallystick.runs.notes import BEGUN
+from tallystick.runs.notes import BEGUN, DIVERGED
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
-from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.scope import Scope, outside_runs, write_notes_beside
 from tallystick.workflows.execution import execution_of
+
+_STILL_WORKING: Final = (
+    "a tool was cut off while it worked on a thread, and hasn't finished. If its worker has ended since, its cleanup "
+    "may not have run, so check what it has left"
+)
 
 
 class OpenCall(NamedTuple):
@@ -129,7 +134,13 @@ def keep_worker(scope: Scope) -> None:
     async def wait() -> None:
         with execution.suspension.calling(scope.chain[0]):
             await execution.cancellation.wait_for_jobs(scope.inside)
+        if not execution.cancellation.open_job(scope.inside):
+            notes.withdraw_warnings(filter(None, [notes.get(DIVERGED, key)]))
 
+    notes, key = scope.run.replay.notes, digest_of(["cut thread", scope.id])
+    if execution.cancellation.open_job(scope.inside) and not execution.suspension.over.done():
+        notes.add_warning(key, _STILL_WORKING)  # It stays if the worker is killed.
+        write_notes_beside(scope.run)
     scope.run.loop.create_task(wait(), context=Context())
 
 

@@ -9,6 +9,7 @@ from langgraph.checkpoint.serde.types import TASKS
 from tallystick.integrations.langgraph import values
 from tallystick.integrations.langgraph.saver import TallystickSaver, parts_of
 from tallystick.runs.run import Run
+from tallystick.secrets.references import MARK_START
 
 
 def check_secrets(run: Run, saver: TallystickSaver, writes: Iterable[tuple[str, object]]) -> None:
@@ -32,3 +33,12 @@ def check_secrets(run: Run, saver: TallystickSaver, writes: Iterable[tuple[str, 
                 f"a graph has stored a secret in {channel!r}, because the client of its saver doesn't know that "
                 "secret. Rotate it, and compile the graph without a checkpointer, so that it uses the worker's client"
             )
+
+
+def check_tool_input(run: Run, label: str, text: str) -> None:
+    """Check the arguments of a tool call, which may come from a checkpoint. Any thread may call this."""
+    if run.replay.guard and f"{MARK_START}:" in text:
+        run.warn(
+            f"{label} gets a placeholder in place of a secret, because a graph's checkpoints don't keep secrets. Check "
+            "what it has done with that, and let the tool resolve the secret itself"
+        )

@@ -51,6 +51,7 @@ from tallystick.integrations.langgraph.graph_order import Start, StartOrder
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_pools import watching_threads
+from tallystick.integrations.langgraph.graph_secrets import check_tool_input
 from tallystick.integrations.langgraph.graph_settling import Settling
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
@@ -402,6 +403,7 @@ class GraphTasks(BaseCallbackHandler):
         task.retry = self._options.tool  # A retry of the task would repeat the tool.
         part = self._begin_call(run_id, event, label, call_id or event.get("inputs") or input_str, self._options.tool)
         part.is_silent = True
+        check_tool_input(self._run, label, input_str)
         self._on_loop(partial(self._note_tool, task, label))
         if not part.is_in_step:
             self._on_loop(partial(note_begun_tool, task, part, call_id))

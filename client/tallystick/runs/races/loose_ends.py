@@ -94,13 +94,6 @@ class LooseEnds:
             elif self._has_had_effect and _is_about_to_work(call):
                 _warn_of_cut(call, f"after an effect, just before its call of {_shown(call)} could begin")
 
-    def warn_of_stopped_thread(self, call: Call) -> None:
-        """Take the call in which a thread of this loser gets the cancel."""
-        if self._replay.was_interrupted(call):
-            warn_of_skipped_cleanup(call, _LOSER)
-        elif self._has_had_effect and call.does_work:
-            _warn_of_cut(call, f"after an effect, just before its call of {_shown(call)} could begin")
-
     def note_cut_effects(self) -> None:
         """Record the steps whose keys may have been used, since an equal call after the race gets other keys."""
         for call in self._open:
