@@ -1502,9 +1502,10 @@ class Agent:
         effects wait for it too. The race itself doesn't. The thread's further steps are made, and an effect among them
         gives the run a warning.
 
-        A loser's cleanup continues after a crash, unless it is inside a step. In that case the run gets a warning, as
-        it does if a cancel of the whole race interrupts a cleanup. It also gets one if a loser has finished a step with
-        `effect_key` or `once_per`, and is cancelled before it gets that result, or just as a later step is to begin.
+        A loser's cleanup continues after a crash, unless it is inside a step or on a thread. In that case the run gets
+        a warning, as it does if a cancel of the whole race interrupts a cleanup. It also gets one if a loser has
+        finished a step with `effect_key` or `once_per`, and is cancelled before it gets that result, or just as a later
+        step is to begin.
 
         Example:
             name, value = await agent.first(reply=reply, reminder=reminder)

@@ -42,7 +42,7 @@ class AwaitedThread:
     """A function that async code has given to a thread. It is abandoned once a cancel has ended the wait for it."""
 
     _running: Final = threading.local()
-    is_abandoned = False
+    is_abandoned = is_running = False
 
     @classmethod
     def current(cls) -> AwaitedThread | None:
@@ -51,11 +51,11 @@ class AwaitedThread:
 
     def run(self, function: Callable[..., ResultT], *args: object) -> ResultT:
         """Call the function. No context variable would reach it, since `asyncio.to_thread` has copied the context."""
-        self._running.value = self
+        self._running.value, self.is_running = self, True
         try:
             return function(*args)
         finally:
-            self._running.value = None
+            self._running.value, self.is_running = None, False
 
     def wait_has_ended(self, future: asyncio.Future[Any]) -> None:
         """Take the end of the future that the async code awaits."""
@@ -187,7 +187,7 @@ class RunExecutor(ThreadPoolExecutor):
 
         def call() -> ResultT:
             threads[task] = threading.get_ident()
-            return context.run(cancels.run, parent, partial(fn, *args, **kwargs))
+            return task.thread.run(lambda: context.run(cancels.run, parent, partial(fn, *args, **kwargs)))
 
         def forget(_: object = None) -> None:
             self._unfinished.remove(task)

@@ -17,6 +17,7 @@ from collections import Counter
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final, Protocol
+from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import TallystickError
@@ -93,6 +94,9 @@ class Cancellation:
         """For the name of each call in progress, the key of the call outside steps that it belongs to."""
         self._tasks: dict[str, PoolTask | None] = {}
         """For the name of each call in progress on a thread, the task that makes it."""
+        self._last_call_s: WeakKeyDictionary[PoolTask, float] = WeakKeyDictionary()
+        """For the threads of an async function, when their last call outside steps ended."""
+        self.has_warned_of_task = False
         self._at_work: dict[Call, bool] = {}
         """The calls that threads are making, each with whether it began before the cancel."""
         self._jobs: dict[str, dict[Future[object], bool]] = {}
@@ -180,7 +184,8 @@ class Cancellation:
         self.progress.call_ends(call, error)
         self._making.pop(call.key, None)
         self._outermost.pop(call.name, None)
-        self._tasks.pop(call.name, None)
+        if (task := self._tasks.pop(call.name, None)) and not (self._code.is_blocking or call.caller.scope.inside):
+            self._last_call_s[task] = self._loop.time()
         self.rests(call)
         if call.name in self._jobs and not (is_cancel(error) or self.is_delivered):
             self._leave_jobs(call.name, is_meant=error is None and call.attempts <= 1)
@@ -208,6 +213,7 @@ class Cancellation:
             if not call.caller.scope.inside:
                 self._making[call.key] = call
             if self.is_delivered and not call.caller.scope.inside:
+                await self.wait_for_cleanups_on_threads()
                 await self.wait_for_threads(is_cleanup=True)
             if call.caller.is_thread:
                 self._at_work[call] = not self.is_delivered
@@ -269,6 +275,23 @@ class Cancellation:
                     self.rests(call)
             await asyncio.wait([self._suspension.over], timeout=_LOOK_AGAIN_S)
 
+    async def wait_for_cleanups_on_threads(self) -> None:
+        """Let the threads of a cancelled async function get their cancel and clean up, as the code around them does."""
+        is_one_of_them = (task := POOL_TASK.get()) is not None and self._threads.has_reached(task)
+        if not self.is_delivered or self._code.is_blocking or is_one_of_them:
+            return
+        over, until_s = self._suspension.over, self._loop.time() + THREAD_STEPS_S
+        while not over.done() and self._loop.time() < until_s and self._has_unwinding_thread():
+            await asyncio.wait([over], timeout=_LOOK_AGAIN_S)
+
+    def _has_unwinding_thread(self) -> bool:
+        """A thread that only waits, or makes no further call for a while, doesn't count."""
+        waiting = {self._tasks.get(wait.call) for wait in self._suspension.waits}
+        recent = (task for task, at_s in self._last_call_s.items() if self._loop.time() - at_s < _QUIET_S)
+        in_calls = (task for name, task in self._tasks.items() if task and self._outermost.get(name) in self._open)
+        tasks = {*recent, *in_calls} - waiting
+        return any(task and task.thread.is_running and self._threads.has_reached(task) for task in tasks)
+
     async def wait_for_tasks(self) -> None:
         """Let cancelled tasks finish their cleanup, since `asyncio.gather` raises as soon as the first has ended."""
         over, until_s = self._suspension.over, self._loop.time() + CANCELLED_TASKS_S
@@ -283,6 +306,7 @@ class Cancellation:
             ended, _ = await asyncio.wait(tasks, timeout=_LOOK_AGAIN_S)  # No event says that a cancel was undone.
             for task in ended:
                 if not task.cancelled() and isinstance(error := task.exception(), Exception):
+                    self.has_warned_of_task = True
                     self._notes.warn(
                         f"a cancelled task of workflow {self._stored.workflow} has ended with {type(error).__name__}, "
                         "so its cleanup may be incomplete. Check what it has left, and use asyncio.TaskGroup if such "

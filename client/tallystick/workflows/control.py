@@ -28,7 +28,13 @@ from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.delays import Delays
 from tallystick.workflows.direct_model_calls import DirectModelCalls
 from tallystick.workflows.ending import Ending
-from tallystick.workflows.failed_cleanups import SkippedCalls, check_cancelled_attempt, check_cleanup_call, is_in_loser
+from tallystick.workflows.failed_cleanups import (
+    FailedCleanups,
+    SkippedCalls,
+    check_cancelled_attempt,
+    check_cleanup_call,
+    is_in_loser,
+)
 from tallystick.workflows.late_spending import LateSpending
 from tallystick.workflows.new_errors import note_if_in_handler
 from tallystick.workflows.restores import Restore
@@ -70,6 +76,7 @@ class WorkflowControl:
         self._cuts, self._restore = cuts, restore
         self._abandoned = AbandonedThreads(cancellation, suspension)
         self.skipped_calls: Final = SkippedCalls()
+        self.failed_cleanups: Final = FailedCleanups()
         self._call_count = 0
         self._entering: list[str] = []
         self.late_spending: Final = LateSpending(stored, output, delays)
@@ -221,6 +228,8 @@ class WorkflowControl:
                 self.skipped_calls.call_ends(call, error)
             if call.caller.handling is not None and _may_undo(call) and not self._suspension.over.done():
                 check_cleanup_call(call, error, is_run_cancelled=self._cancellation.is_delivered)
+                if self._cancellation.is_delivered:
+                    self.failed_cleanups.call_ends(call, error)
         finally:
             self._abandoned.call_ends(call, error)
             self._cancellation.call_ends(call, error)

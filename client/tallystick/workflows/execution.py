@@ -407,6 +407,8 @@ class Execution:
             await self.suspension.check_not_over()
             self.suspension.raise_if_lost(error)
             if self.cancellation.is_delivered and is_cancel(error):
+                if not self.cancellation.has_warned_of_task:
+                    self.control.failed_cleanups.warn()
                 if self._stored.has_run_before:
                     self._cancelled_replay.warn_of_error(error)
                     with self.suspension.reaching_store():
@@ -435,6 +437,7 @@ class Execution:
         self._ended_s = self.run.loop.time()
         self.control.direct_model_calls.check_captured(scope)
         await self.cancellation.wait_for_tasks()
+        await self.cancellation.wait_for_cleanups_on_threads()
         if self.suspension.over.done():
             # Nothing can interrupt a thread that is in a step.
             is_in_step = self._blocking is not None and self.suspension.suspending is None

@@ -55,6 +55,23 @@ class SkippedCalls:
                 warn_once(note.value["warning"])
 
 
+class FailedCleanups:
+    """The calls that have failed while the code handled the run's cancel. A race, a pool or `gather` may drop those."""
+
+    def __init__(self) -> None:
+        self._first: tuple[Scope, str, Exception] | None = None
+
+    def call_ends(self, call: Call, error: BaseException | None) -> None:
+        """Take the end of a call that may undo work, after the run's cancel."""
+        if is_cancel(call.caller.handling) and isinstance(error, Exception):
+            self._first = self._first or (call.caller.scope, call.label, error)
+
+    def warn(self) -> None:
+        """Call this if the run ends as cancelled, and so with none of these errors."""
+        if self._first:
+            _warn(*self._first)
+
+
 def check_cleanup_call(call: Call, error: BaseException | None, *, is_run_cancelled: bool) -> None:
     """Take the end of a call that may undo work, in case the code has made it because it was cut off."""
     scope, has_lost = call.caller.scope, any(each.is_stopped for each in call.all_contestants)

@@ -150,7 +150,8 @@ class Hold:
             return None
         # The arguments may differ in every replay. The decision then holds if nothing else can be meant.
         is_alone = sum(each.label == call.label for each in self._run.replay.divergence.checked) == 1
-        is_meant = call.name == held["new"] or (is_alone and not held["has_others"] and list(choices) == held["stored"])
+        is_only = is_alone and held.get("label", call.label) == call.label and not held["has_others"]
+        is_meant = call.name == held["new"] or (is_only and list(choices) == held["stored"])
         if not is_meant or (stored := choices.get(chosen or held["stored"][0])) is None:
             return None
         if verb == "keep" and stored.origin.is_of_other_turn(call.identity):
@@ -192,7 +193,7 @@ class Hold:
                 if step := await self._run.replay.outdated.step_to_keep(call, missed):
                     about["changed_step"] = step._asdict()
                 progress.keep_waits()  # After a rollback, a cancel belongs where the run had been.
-                note = self._notes.add(HELD, _KEY, {**place, "has_others": has_others, **about})
+                note = self._notes.add(HELD, _KEY, {**place, "label": call.label, "has_others": has_others, **about})
                 await self._notes.write()
                 await self._ask(note, call, passed, problem, now_unix_ms)
         except TallystickError as error:

@@ -250,3 +250,34 @@ async def test_a_loser_that_waits_for_a_permit_does_not_begin_after_its_cleanup(
 
     await execute(body)
     assert "second" not in effects
+
+
+@pytest.mark.parametrize("has_outer_cleanup", [True, False])
+async def test_a_cancelled_workflow_lets_its_thread_clean_up_first(folder, has_outer_cleanup):
+    def job():
+        try:
+            book()
+            record("confirmed")
+        finally:
+            time.sleep(0.3)  # A workflow that didn't wait would come first.
+            record("unmounted")
+
+    async def body(_agent):
+        try:
+            await asyncio.to_thread(job)
+        finally:
+            may_finish.set()
+            if has_outer_cleanup:
+                await release()
+
+    effects.clear()
+    may_finish.clear()
+    PROGRAM["body"] = body
+    async with tallystick.connect(folder, timeout_s=60) as client, client.worker(program):
+        run = await client.agent(f"unwinding/{has_outer_cleanup}").start(program)
+        await until(lambda: effects)
+        await run.cancel()
+        with pytest.raises(tallystick.RunCancelled):
+            await run.result(timeout_s=WITHIN_S)
+        assert (await run.info()).warnings == ()
+    assert effects == ["begun", "booked", "unmounted", *["released"] * has_outer_cleanup]

@@ -6,7 +6,8 @@ from contextlib import suppress
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, simulated
+from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 
@@ -284,3 +285,54 @@ async def test_a_run_warns_if_its_replay_returns_before_it_gets_the_cancel(clust
         await run.cancel()
         await has_status(run, "done")
     assert ["before it got that cancel" in each for each in (await run.info()).warnings] == [True]
+
+
+@pytest.mark.parametrize("shape", ["race", "gather"])
+@simulated()
+async def test_a_cancelled_run_warns_of_a_failed_cleanup_whose_error_is_dropped(cluster, client, shape):
+    async def body(agent):
+        if shape == "race":
+            await agent.first(work=undoes_in_vain(), late=agent.sleep(3600))
+        try:
+            await asyncio.gather(undoes_in_vain(), asyncio.Event().wait())
+        finally:
+            await pays_slowly()
+
+    PROGRAM.update(undo=declines, body=body)
+    async with client.worker(program):
+        run = await client.agent("a").start(program)
+        await cluster.sleep(5)
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert ["cleanup may be incomplete" in each for each in (await run.info()).warnings] == [True]
+
+
+@tallystick.step
+async def pays(text, *, effect_key):
+    happened.append(text)
+
+
+@simulated()
+async def test_a_decision_about_one_effect_does_not_allow_another(cluster, client):
+    async def billing():
+        text = await note(PROGRAM["prompt"])
+        await asyncio.sleep(PROGRAM["billing_s"])
+        await pays(f"paid {text}")
+
+    async def support(agent):
+        await agent.receive()
+        await asyncio.sleep(PROGRAM["support_s"])
+        await by_wire()
+
+    PROGRAM.update(body=lambda agent: asyncio.gather(billing(), support(agent)), prompt="old", billing_s=0, support_s=0)
+    async with client.worker(program):
+        await has_status(run := await client.agent("a").start(program), "waiting")
+        PROGRAM.update(prompt="new", billing_s=100, support_s=1)
+        await client.agent("a").send("go")
+        await cluster.sleep(50)
+        assert "by_wire without having asked" in (await is_held(run)).detail
+        PROGRAM.update(billing_s=0, support_s=100)
+        await run.resolve("repeat")
+        await cluster.sleep(50)
+        assert "paid new" not in happened
+        assert (await run.info()).is_held
