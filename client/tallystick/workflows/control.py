@@ -228,7 +228,11 @@ class WorkflowControl:
                 self.skipped_calls.call_ends(call, error)
             if call.caller.handling is not None and _may_undo(call) and not self._suspension.over.done():
                 check_cleanup_call(call, error, is_run_cancelled=self._cancellation.is_delivered)
-                if self._cancellation.is_delivered:
+                # In the function's own task or thread, only its code can have dropped an error.
+                is_parallel = (
+                    POOL_TASK.get() if call.caller.is_thread else asyncio.current_task() is not self._code.main
+                )
+                if self._cancellation.is_delivered and is_parallel:
                     self.failed_cleanups.call_ends(call, error)
         finally:
             self._abandoned.call_ends(call, error)
