@@ -46,6 +46,12 @@ async def fail_slowly():
     raise tallystick.GiveUp(ValueError("not found"))
 
 
+@tallystick.step
+async def refund_slowly(*, effect_key):
+    await asyncio.sleep(3)
+    world.bank[effect_key] = -5
+
+
 class DroppedEffects:
     """A subclass has `call(tool, **options)`, which runs an agent that calls this tool once."""
 
@@ -274,3 +280,35 @@ class DroppedEffects:
         PROGRAM["body"] = lambda _agent: self.call(pay, **ATTEMPTS)
         assert sum("a cleanup may be incomplete" in each for each in simulate(scenario)) == 1
         assert list(world.bank.values()) == [5]
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("cut", ["cancel", "race", "timeout"])
+    def test_the_cleanup_of_a_workflow_waits_for_that_of_its_tool(self, cut):
+        async def pay() -> None:
+            """Wait for a payment, and give the money back slowly."""
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await refund_slowly()
+
+        async def body(agent):
+            try:
+                if cut == "race":
+                    await agent.first(turn=self.call(pay), late=agent.sleep(2))
+                else:
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(self.call(pay), 2 if cut == "timeout" else None)
+            finally:
+                await pay_in_step(1)
+
+        async def scenario(cluster, client):
+            async with client.worker(replayed):
+                run = await client.agent("ann").start(replayed)
+                if cut == "cancel":
+                    await cluster.sleep(5)
+                    await run.cancel()
+                await has_status(run, "cancelled" if cut == "cancel" else "done")
+
+        PROGRAM["body"] = body
+        simulate(scenario)
+        assert list(world.bank.values()) == [-5, 1]

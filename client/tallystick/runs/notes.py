@@ -11,6 +11,7 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Final, cast
 
 from tallystick._model.digests import digest_of
@@ -185,6 +186,11 @@ class Notes:
         if self.get(DIVERGED, key) is None:
             self.add(DIVERGED, key, {"new": "", "warning": warning})
 
+    def withdraw_warning(self, key: str) -> None:
+        """Take back the warning with this key, if the run has one."""
+        if note := self.get(DIVERGED, key):
+            self.withdraw_warnings([note])
+
     def withdraw_warnings(self, notes: Iterable[Note]) -> None:
         """Take warnings back. Their readers list only notes of that kind, so the withdrawal is one too."""
         if names := self.drop(notes):
@@ -248,6 +254,6 @@ class NoteList:
         """Empty the list."""
         self._notes.withdraw(self._notes.numbered(BEGUN, self._id))
 
-    @property
+    @cached_property
     def _id(self) -> str:
         return digest_of(self._identity)

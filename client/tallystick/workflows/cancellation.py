@@ -39,9 +39,6 @@ from tallystick.workflows.values import Cancelled
 THREAD_STEPS_S: Final = 600.0
 """How long the cleanup after a cancel, and the end of any run, wait for a step that still works on a thread."""
 
-CANCELLED_TASKS_S: Final = 600.0
-"""How long a run whose function has ended waits for its cancelled tasks."""
-
 SLOW_REPLAY_S: Final = 60.0
 """How long a cancel waits for the next call of a replay that has not yet come as far as the run had."""
 
@@ -96,7 +93,8 @@ class Cancellation:
         """For the name of each call in progress on a thread, the task that makes it."""
         self._last_call_s: WeakKeyDictionary[PoolTask, float] = WeakKeyDictionary()
         """For the threads of an async function, when their last call outside steps ended."""
-        self.has_warned_of_task = False
+        self._given_up: set[PoolTask] = set()
+        """Those of them whose cleanup has taken longer than `THREAD_STEPS_S`."""
         self._at_work: dict[Call, bool] = {}
         """The calls that threads are making, each with whether it began before the cancel."""
         self._jobs: dict[str, dict[Future[object], bool]] = {}
@@ -213,7 +211,6 @@ class Cancellation:
             if not call.caller.scope.inside:
                 self._making[call.key] = call
             if self.is_delivered and not call.caller.scope.inside:
-                await self.wait_for_cleanups_on_threads()
                 await self.wait_for_threads(is_cleanup=True)
             if call.caller.is_thread:
                 self._at_work[call] = not self.is_delivered
@@ -258,60 +255,46 @@ class Cancellation:
             logger.warning("run %s no longer waits for a thread that step %s has started", self._stored.id, name)
 
     async def wait_for_threads(self, *, is_cleanup: bool = False, since_s: float = 0) -> None:
-        """Wait for the steps that work on threads. Cleanup waits only for those that began before the cancel."""
+        """Wait for the steps that work on threads.
+
+        Args:
+            is_cleanup: wait only for those that began before the cancel, but also for their threads' own cleanups.
+            since_s: the loop's time from which `THREAD_STEPS_S` counts; by default now.
+        """
         until_s = (since_s or self._loop.time()) + THREAD_STEPS_S
         while not self._suspension.over.done():
             waiting = {self._outermost.get(wait.call) for wait in self._suspension.waits}
             calls = [call for call, is_earlier in self._at_work.items() if is_earlier or not is_cleanup]
             calls = [call for call in calls if self._outermost.get(call.name, "") not in waiting]
             names = [name for name, jobs in self._jobs.items() if (any(jobs.copy().values()) if is_cleanup else jobs)]
-            if not (calls or names):
+            unwinding = self._unwinding_threads() if is_cleanup else set()
+            if not (calls or names or unwinding):
                 return
             if self._loop.time() >= until_s:
+                self._given_up.update(unwinding)
                 for name in names:
                     self._leave_jobs(name)
                 for call in calls:
-                    logger.warning("run %s no longer waits for the thread of step %s", self._stored.id, call.label)
                     self.rests(call)
+                self._notes.warn(
+                    f"workflow {self._stored.workflow} has stopped waiting for a thread after {THREAD_STEPS_S:g} "
+                    "seconds, so its cleanup or the agent's next run may have overtaken that thread. Check in which "
+                    "order their effects have happened"
+                )
             await asyncio.wait([self._suspension.over], timeout=_LOOK_AGAIN_S)
 
-    async def wait_for_cleanups_on_threads(self) -> None:
-        """Let the threads of a cancelled async function get their cancel and clean up, as the code around them does."""
-        is_one_of_them = (task := POOL_TASK.get()) is not None and self._threads.has_reached(task)
-        if not self.is_delivered or self._code.is_blocking or is_one_of_them:
-            return
-        over, until_s = self._suspension.over, self._loop.time() + THREAD_STEPS_S
-        while not over.done() and self._loop.time() < until_s and self._has_unwinding_thread():
-            await asyncio.wait([over], timeout=_LOOK_AGAIN_S)
+    def _unwinding_threads(self) -> set[PoolTask]:
+        """Return the threads of a cancelled async function that are on their way to the cancel or are cleaning up.
 
-    def _has_unwinding_thread(self) -> bool:
-        """A thread that only waits, or makes no further call for a while, doesn't count."""
+        A thread that only waits, or makes no further call for a while, doesn't count.
+        """
+        if self._code.is_blocking or ((own := POOL_TASK.get()) and self._threads.has_reached(own)):
+            return set()  # Two such threads would wait for each other.
         waiting = {self._tasks.get(wait.call) for wait in self._suspension.waits}
         recent = (task for task, at_s in self._last_call_s.items() if self._loop.time() - at_s < _QUIET_S)
         in_calls = (task for name, task in self._tasks.items() if task and self._outermost.get(name) in self._open)
-        tasks = {*recent, *in_calls} - waiting
-        return any(task and task.thread.is_running and self._threads.has_reached(task) for task in tasks)
-
-    async def wait_for_tasks(self) -> None:
-        """Let cancelled tasks finish their cleanup, since `asyncio.gather` raises as soon as the first has ended."""
-        over, until_s = self._suspension.over, self._loop.time() + CANCELLED_TASKS_S
-        while not over.done() and (tasks := self._code.cancelled_tasks()):
-            if self._loop.time() >= until_s:
-                self._notes.warn(
-                    f"workflow {self._stored.workflow} has stopped waiting for a cancelled task after "
-                    f"{CANCELLED_TASKS_S:g} seconds, so its cleanup may be incomplete. Check what it has left, and "
-                    "use asyncio.TaskGroup for tasks whose cleanup takes longer"
-                )
-                return
-            ended, _ = await asyncio.wait(tasks, timeout=_LOOK_AGAIN_S)  # No event says that a cancel was undone.
-            for task in ended:
-                if not task.cancelled() and isinstance(error := task.exception(), Exception):
-                    self.has_warned_of_task = True
-                    self._notes.warn(
-                        f"a cancelled task of workflow {self._stored.workflow} has ended with {type(error).__name__}, "
-                        "so its cleanup may be incomplete. Check what it has left, and use asyncio.TaskGroup if such "
-                        "an error should fail the run"
-                    )
+        tasks = (task for task in (*recent, *in_calls) if task not in waiting and task not in self._given_up)
+        return {task for task in tasks if task.thread.is_running and self._threads.has_reached(task)}
 
     @property
     def is_replaying(self) -> bool:

@@ -407,8 +407,7 @@ class Execution:
             await self.suspension.check_not_over()
             self.suspension.raise_if_lost(error)
             if self.cancellation.is_delivered and is_cancel(error):
-                if not self.cancellation.has_warned_of_task:
-                    self.control.failed_cleanups.warn()
+                self.control.failed_cleanups.warn()
                 if self._stored.has_run_before:
                     self._cancelled_replay.warn_of_error(error)
                     with self.suspension.reaching_store():
@@ -436,8 +435,9 @@ class Execution:
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         self._ended_s = self.run.loop.time()
         self.control.direct_model_calls.check_captured(scope)
-        await self.cancellation.wait_for_tasks()
-        await self.cancellation.wait_for_cleanups_on_threads()
+        await self.control.failed_cleanups.wait_for_tasks(scope, self._code, self.suspension)
+        if self.cancellation.is_delivered:  # Once the run is ending, a thread could no longer call its cleanup.
+            await self.cancellation.wait_for_threads(is_cleanup=True, since_s=self._ended_s)
         if self.suspension.over.done():
             # Nothing can interrupt a thread that is in a step.
             is_in_step = self._blocking is not None and self.suspension.suspending is None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
@@ -16,7 +17,14 @@ from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.cancellation import is_cancel
+from tallystick.workflows.code import Code
+from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Cancelled
+
+CANCELLED_TASKS_S: Final = 600.0
+"""How long a run whose function has ended waits for its cancelled tasks, and a cancelled turn for its tools."""
+
+_LOOK_AGAIN_S: Final = 0.1
 
 
 class SkippedCalls:
@@ -36,7 +44,7 @@ class SkippedCalls:
         notes, thread = scope.run.replay.notes, task or self
         last, self._last_labels[thread] = self._last_labels.get(thread), call.label
         if isinstance(call.caller.handling, Cancelled) and (key := self._warnings.pop((scope, thread), None)):
-            notes.withdraw_warnings(filter(None, [notes.get(DIVERGED, key)]))
+            notes.withdraw_warning(key)
         if not isinstance(error, Cancelled) or call.attempts or scope.run.replay.stored.get(call.name):
             return
         if last == call.label or (task and last is None and not scope.inside):
@@ -56,20 +64,46 @@ class SkippedCalls:
 
 
 class FailedCleanups:
-    """The calls that have failed while the code handled the run's cancel. A race, a pool or `gather` may drop those."""
+    """The errors of cleanups after a cancel. A race, a pool or `gather` may drop those."""
 
     def __init__(self) -> None:
-        self._first: tuple[Scope, str, Exception] | None = None
+        self._failed: dict[str, tuple[Scope, Exception]] = {}
+        """By their labels, the calls that have failed while the code handled the run's cancel."""
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Take the end of a call that may undo work, after the run's cancel."""
         if is_cancel(call.caller.handling) and isinstance(error, Exception):
-            self._first = self._first or (call.caller.scope, call.label, error)
+            self._failed.setdefault(call.label, (call.caller.scope, error))
+
+    async def wait_for_tasks(self, scope: Scope, code: Code, suspension: Suspension) -> None:
+        """Let cancelled tasks finish their cleanup, since `asyncio.gather` raises as soon as the first has ended."""
+        run = scope.run
+        until_s = run.loop.time() + CANCELLED_TASKS_S
+        while not suspension.over.done() and (tasks := code.cancelled_tasks()):
+            if run.loop.time() >= until_s:
+                run.replay.notes.warn(
+                    f"workflow {run.workflow} has stopped waiting for a cancelled task after {CANCELLED_TASKS_S:g} "
+                    "seconds, so its cleanup may be incomplete. Check what it has left, and use asyncio.TaskGroup for "
+                    "tasks whose cleanup takes longer"
+                )
+                return
+            ended, _ = await asyncio.wait(tasks, timeout=_LOOK_AGAIN_S)  # No event says that a cancel was undone.
+            for task in ended:
+                if not task.cancelled() and isinstance(error := task.exception(), Exception):
+                    self._warn_of_task(scope, error)
+
+    def _warn_of_task(self, scope: Scope, error: Exception) -> None:
+        causes = [*scope.failures.chain(error)]
+        self._failed = {label: each for label, each in self._failed.items() if each[1] not in causes}
+        scope.run.replay.notes.warn(
+            f"a cancelled task of workflow {scope.run.workflow} has ended with {type(error).__name__}, so its cleanup "
+            "may be incomplete. Check what it has left, and use asyncio.TaskGroup if such an error should fail the run"
+        )
 
     def warn(self) -> None:
         """Call this if the run ends as cancelled, and so with none of these errors."""
-        if self._first:
-            _warn(*self._first)
+        for label, (scope, error) in self._failed.items():
+            _warn(scope, label, error)
 
 
 def check_cleanup_call(call: Call, error: BaseException | None, *, is_run_cancelled: bool) -> None:

@@ -24,8 +24,9 @@ class Cancelled(BaseException):
     last step of the `try` block, the next call is that of the cleanup, which then isn't made. The run warns of that,
     unless the thread then begins another cleanup. So end the `try` block with a call such as `agent.now()`.
 
-    If `Agent.first` or a `TaskGroup` cancels the wait for a thread, its current step raises it in place of an attempt.
-    The waits of a durable agent's plain `def` tool also raise it once that call has been cut off, as by a deadline.
+    If `Agent.first` or a `TaskGroup` cancels the wait for a thread, the step that the thread is calling begins no
+    further attempt, and raises this error instead. The waits of a durable agent's plain `def` tool also raise it once
+    that call has been cut off, as by a deadline.
     """
 
 

@@ -8,7 +8,7 @@ import pytest
 
 import tallystick
 import tallystick.sync
-from tallystick.workflows import abandoned_threads, execution
+from tallystick.workflows import abandoned_threads, cancellation, execution
 from tests.wait import WITHIN_S, until, until_sync
 
 pytestmark = pytest.mark.slow
@@ -252,8 +252,9 @@ async def test_a_loser_that_waits_for_a_permit_does_not_begin_after_its_cleanup(
     assert "second" not in effects
 
 
+@pytest.mark.parametrize("is_in_step", [True, False])
 @pytest.mark.parametrize("has_outer_cleanup", [True, False])
-async def test_a_cancelled_workflow_lets_its_thread_clean_up_first(folder, has_outer_cleanup):
+async def test_a_cancelled_workflow_lets_its_thread_clean_up_first(folder, has_outer_cleanup, is_in_step):
     def job():
         try:
             book()
@@ -262,9 +263,12 @@ async def test_a_cancelled_workflow_lets_its_thread_clean_up_first(folder, has_o
             time.sleep(0.3)  # A workflow that didn't wait would come first.
             record("unmounted")
 
+    async def on_thread():
+        await asyncio.to_thread(job)
+
     async def body(_agent):
         try:
-            await asyncio.to_thread(job)
+            await (tallystick.step(on_thread) if is_in_step else on_thread)()
         finally:
             may_finish.set()
             if has_outer_cleanup:
@@ -274,10 +278,33 @@ async def test_a_cancelled_workflow_lets_its_thread_clean_up_first(folder, has_o
     may_finish.clear()
     PROGRAM["body"] = body
     async with tallystick.connect(folder, timeout_s=60) as client, client.worker(program):
-        run = await client.agent(f"unwinding/{has_outer_cleanup}").start(program)
+        run = await client.agent(f"unwinding/{has_outer_cleanup}/{is_in_step}").start(program)
         await until(lambda: effects)
         await run.cancel()
         with pytest.raises(tallystick.RunCancelled):
             await run.result(timeout_s=WITHIN_S)
         assert (await run.info()).warnings == ()
     assert effects == ["begun", "booked", "unmounted", *["released"] * has_outer_cleanup]
+
+
+async def test_a_run_warns_if_its_cleanup_stops_waiting_for_a_thread(folder, monkeypatch):
+    async def body(_agent):
+        try:
+            await asyncio.to_thread(book)
+        finally:
+            await release()
+            may_finish.set()
+
+    monkeypatch.setattr(cancellation, "THREAD_STEPS_S", 0.1)
+    effects.clear()
+    may_finish.clear()
+    PROGRAM["body"] = body
+    async with tallystick.connect(folder, timeout_s=60) as client, client.worker(program):
+        run = await client.agent("overtaken").start(program)
+        await until(lambda: effects)
+        await run.cancel()
+        with pytest.raises(tallystick.RunCancelled):
+            await run.result(timeout_s=WITHIN_S)
+        await until(lambda: "booked" in effects)
+        assert ["has stopped waiting for a thread" in each for each in (await run.info()).warnings] == [True]
+    assert effects == ["begun", "released", "booked"]

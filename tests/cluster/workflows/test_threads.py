@@ -367,3 +367,32 @@ def test_a_run_warns_if_its_cancel_takes_the_place_of_a_cleanup(client, ends_wit
             run.result(timeout_s=WITHIN_S)
     assert ("undone" in effects) == ends_with_call
     assert ["so that call wasn't made" in each for each in run.info().warnings] == [True] * (not ends_with_call)
+
+
+@tallystick.step(attempts=1)
+def release_room(number):
+    if number:
+        raise ConnectionError
+
+
+@tallystick.workflow
+def two_rooms(agent):
+    def book(number):
+        try:
+            outlast_cancel(number)
+            agent.now(key=str(number))
+        finally:
+            release_room(number)
+
+    with agent.executor(2) as pool:
+        list(pool.map(book, range(2)))
+
+
+def test_a_run_warns_if_a_pool_drops_the_error_of_a_cleanup(client):
+    with client.worker(two_rooms):
+        run = client.agent("rooms").start(two_rooms)
+        until_sync(lambda: len(effects) == 2)
+        run.cancel()
+        with pytest.raises(tallystick.RunCancelled):
+            run.result(timeout_s=WITHIN_S)
+    assert ["release_room has ended with ConnectionError" in each for each in run.info().warnings] == [True]

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 import tallystick
-from tallystick.workflows import cancellation
+from tallystick.workflows import failed_cleanups
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
 from tests.simulated.workflows.test_races import answer_after
 
@@ -88,7 +88,7 @@ async def test_the_cleanup_after_a_timeout_or_a_race_outlasts_its_worker(cluster
 
 @simulated()
 async def test_a_task_that_does_not_end_is_left_with_a_warning(cluster, client, monkeypatch):
-    monkeypatch.setattr(cancellation, "CANCELLED_TASKS_S", 10)
+    monkeypatch.setattr(failed_cleanups, "CANCELLED_TASKS_S", 10)
     async with client.worker(trip):
         run = await client.agent("ann").start(trip, "plain", "endless", timeout=1)
         await has_status(run, "cancelled")

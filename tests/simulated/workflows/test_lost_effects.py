@@ -250,14 +250,14 @@ async def pays_in_inner_step():
 
 
 @pytest.mark.parametrize("pay", [pays_slowly, pays_in_inner_step])
-@pytest.mark.parametrize("undoes", [True, False])
+@pytest.mark.parametrize("cleanup", [by_wire, nothing])  # Nothing says whether a cleanup has undone the payment.
 @simulated()
-async def test_a_run_warns_if_it_repeats_an_effect_that_has_lost_a_race(cluster, client, pay, undoes):
+async def test_a_run_warns_if_it_repeats_an_effect_that_has_lost_a_race(cluster, client, pay, cleanup):
     async def work():
         try:
             await pay()
         except asyncio.CancelledError:
-            await (by_wire if undoes else nothing)()
+            await cleanup()
             raise
 
     async def body(agent):
@@ -267,7 +267,7 @@ async def test_a_run_warns_if_it_repeats_an_effect_that_has_lost_a_race(cluster,
     PROGRAM["body"] = body
     async with client.worker(program):
         await (run := await client.agent("a").start(program)).result(timeout_s=600)
-    assert sum("may have happened twice" in each for each in (await run.info()).warnings) == (not undoes)
+    assert sum("may have happened twice" in each for each in (await run.info()).warnings) == 1
 
 
 @simulated()
@@ -305,6 +305,31 @@ async def test_a_cancelled_run_warns_of_a_failed_cleanup_whose_error_is_dropped(
         await run.cancel()
         await has_status(run, "cancelled")
     assert ["cleanup may be incomplete" in each for each in (await run.info()).warnings] == [True]
+
+
+@simulated()
+async def test_a_task_that_fails_later_does_not_hide_that_warning(cluster, client):
+    async def fails_late():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(20)
+            raise ConnectionError
+
+    async def body(_agent):
+        try:
+            await asyncio.gather(undoes_in_vain(), fails_late(), asyncio.Event().wait())
+        finally:
+            await pays_slowly()
+
+    PROGRAM.update(undo=declines, body=body)
+    async with client.worker(program):
+        run = await client.agent("a").start(program)
+        await cluster.sleep(5)
+        await run.cancel()
+        await has_status(run, "cancelled")
+    warnings = (await run.info()).warnings
+    assert [sum(error in each for each in warnings) for error in ("ValueError", "ConnectionError")] == [1, 1]
 
 
 @tallystick.step

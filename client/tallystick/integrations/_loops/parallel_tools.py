@@ -14,6 +14,7 @@ from tallystick.runs.identity import function_in
 from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel
 from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import Execution, execution_of
+from tallystick.workflows.failed_cleanups import CANCELLED_TASKS_S
 from tallystick.workflows.suspension import only_waits
 
 LOOK_AGAIN_S: Final = 0.5
@@ -90,6 +91,24 @@ class ParallelTools:
             raise
         self._unfinished.pop(name, None)
 
+    async def wait_for_cleanups(self, outer: Scope) -> None:
+        """Wait until the tools of a cancelled turn have ended, so that no later cleanup overtakes theirs."""
+        if (execution := execution_of(outer)) is None:
+            return
+        until_s = outer.run.loop.time() + CANCELLED_TASKS_S
+        while not execution.suspension.over.done() and (name := next(filter(self._open.get, self._open), None)):
+            if outer.run.loop.time() >= until_s:
+                outer.run.replay.notes.warn(
+                    f"{function_in(name)} was still at work {CANCELLED_TASKS_S:g} seconds after its turn was cut off, "
+                    "so the workflow's cleanup may have overtaken it. Check what it has left"
+                )
+                return
+            await self._until_next_end()
+
+    async def _until_next_end(self) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._has_ended.wait(), LOOK_AGAIN_S)
+
     def warn_of_cut_calls(self, outer: Scope, error: Exception) -> None:
         """Take the error that has ended the turn. One that couldn't be held back may have cut off tools at work."""
         if (execution := execution_of(outer)) is None or execution.suspension.over.done() or is_dry_run():
@@ -121,8 +140,8 @@ class ParallelTools:
                 for name in filter(self._open.get, busy):
                     warn_of_slow_work(execution, function_in(name))
                 return
-            with nullcontext() if awaits_cancel else execution.suspension.calling(outer), suppress(TimeoutError):
-                await asyncio.wait_for(self._has_ended.wait(), LOOK_AGAIN_S)
+            with nullcontext() if awaits_cancel else execution.suspension.calling(outer):
+                await self._until_next_end()
 
     def _busy_calls(self, execution: Execution) -> list[str]:
         # A call that waits for a permit may be about to get that of the failed one, and would then be cut off.

@@ -145,6 +145,8 @@ async def _run(
         except (asyncio.CancelledError, agents.MaxTurnsExceeded):
             _drop_unchecked(copies, session)
             await _save_so_far(copies, session)
+            if copies.loop.scope:  # The SDK has cancelled its tools, but doesn't wait for them.
+                await copies.loop.parallel_tools.wait_for_cleanups(copies.loop.scope)
             raise
         except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered):
             await copies.loop.withdraw_text(only_last=False)

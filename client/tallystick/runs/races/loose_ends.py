@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from tallystick._model.digests import digest_of
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import ASK, IN_LOOP
-from tallystick.runs.notes import BEGUN, CANCELLED, DIVERGED, Note, Notes
+from tallystick.runs.notes import BEGUN, CANCELLED, DIVERGED, Notes
 
 if TYPE_CHECKING:
     from tallystick.runs.call import Call
@@ -37,7 +37,6 @@ class LooseEnds:
         """The calls in progress, also those inside steps, each with whether it began after the cancel."""
         self._ended: set[str] = set()
         self._has_had_effect = False
-        self._cut_effects: list[Note] = []
         self._with_keys: set[str] = set()
         """The names of the steps that have used a key, and of those around them."""
         self._cut_cleanup: Call | None = None
@@ -62,13 +61,10 @@ class LooseEnds:
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call, perhaps inside a step."""
         notes, is_cancel = self._replay.notes, isinstance(error, asyncio.CancelledError)
-        is_cleanup = self._open.pop(call, False)
-        if is_cleanup and is_cancel:
+        if self._open.pop(call, False) and is_cancel:
             self._cut_cleanup = call
         if error is None:
             self._note_effect(call)
-            if is_cleanup and call.does_work:  # It has probably undone them.
-                notes.withdraw(self._cut_effects)
         self.interrupted.pop(call.name, None)
         self._ended.add(digest_of(call.name))
         self._has_had_effect |= error is None and self._is_effect(call)
@@ -102,7 +98,7 @@ class LooseEnds:
         notes = self._replay.notes
         for call in filter(self._is_own, self._open):
             if call.name in self._with_keys and call.once_per is None and not notes.get(BEGUN, _cut_key(call)):
-                self._cut_effects.append(notes.add(BEGUN, _cut_key(call), {}))
+                notes.add(BEGUN, _cut_key(call), {})
 
     def _note_effect(self, call: Call) -> None:
         if self._is_effect(call) and call.once_per is None:
