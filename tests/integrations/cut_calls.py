@@ -62,8 +62,8 @@ class CutCalls:
         assert self.outcome(cut, 100, status) == (calls, 0)
         assert self.outcome(cut, 0, status) == (0, 1)
 
-    def warnings_after(self, cut, *, budget=10, price=PRICE, **options):
-        """Cut off a run's first execution. Return how many warnings of such calls it has once it is done."""
+    def warnings_after(self, cut, *, budget=10, price=PRICE, is_cancelled=False, **options):
+        """Cut off a run's first execution. Return how many warnings of such calls it has once it has ended."""
         has_begun, is_first = asyncio.Event(), True
 
         async def stream():
@@ -85,8 +85,10 @@ class CutCalls:
             is_first = False
             if cut == "timeout":
                 await run.retry()
+            if is_cancelled:
+                await run.cancel()
             async with client.worker(replayed):
-                await run.result(timeout_s=100)
+                await (has_status(run, "cancelled") if is_cancelled else run.result(timeout_s=100))
             return sum("cut off" in each for each in (await run.info()).warnings)
 
         PROGRAM["body"] = body
@@ -97,12 +99,16 @@ class CutCalls:
     def test_a_call_that_was_lost_with_its_worker_gives_the_warning(self, cut):
         assert self.warnings_after(cut) == 1
 
+    def test_it_does_so_even_if_a_cancel_prevents_the_next_attempt(self):
+        assert self.warnings_after("kill", is_cancelled=True) == 1
+
     @pytest.mark.long
     def test_a_later_execution_does_not_warn_if_no_budget_misses_anything(self):
         assert self.warnings_after("kill after the call") == 0
         assert self.warnings_after("timeout") == 0
         assert self.warnings_after("kill", budget=None) == 0
         assert self.warnings_after("kill", price=dict.fromkeys(PRICE, 0)) == 0
+        assert self.warnings_after("kill", price=dict.fromkeys(PRICE, 0), is_cancelled=True) == 0
 
     def test_a_timeout_before_the_first_token_gives_the_warning(self):
         assert self.outcome("silent", 0, "failed") == (0, 1)

@@ -92,6 +92,7 @@ class Scope:
         last_call_s: the time on the event loop at which one of these last began or ended.
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
         on_call: gets each call in it and in its steps, unless those have their own. It may raise a refusal.
+        is_graph_part: it is that of a node or a tool under `run_graph`.
         effects: in a step of the program or a tool, it compares the effects of this attempt with earlier ones.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
         clock: counts the time of an attempt that has a `timeout_s`.
@@ -100,6 +101,7 @@ class Scope:
 
     has_read_key = False
     on_call: Callable[[Action], None] | None = None
+    is_graph_part = False
     effects: Effects | None = None
     clock: StepClock | None = None
     parents_place: ParentsPlace | None = None

@@ -67,8 +67,8 @@ class CurrentRun:
         If a step, a framework's tool or a graph's node has read the key, and its next attempt ends without reading
         it, the run gets a warning. So it does for a skipped inner step with a key or `once_per`, a message or a child.
         That can't be noticed if the code reads the key above the check that now stops it, takes the key as a
-        parameter, or was killed before the read was stored. A step stores it only with its error or its next effect.
-        So make such a check a step of its own.
+        parameter, or was killed before the read was stored. A plain step stores the fact that it has read the key only
+        when it fails or begins another effect. So make such a check a step of its own.
 
         Raises:
             Invalid: This is a run of a plain function, and the node is of version 0.3.0 or older. Or the caller is

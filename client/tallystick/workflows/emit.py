@@ -74,8 +74,7 @@ def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None
 
     If a timeout, a cancel or a broken stream cuts off a model call, a framework's adapter counts the tokens that the
     stream has reported so far. Many streams report them only at their end, and a run with a budget then gets a warning.
-    So it does if a worker is killed during an adapter's call, unless a cancel comes before the next attempt. For the
-    call of a plain step, a kill gives no warning.
+    So it does if a worker is killed during an adapter's call. For the call of a plain step, a kill gives no warning.
 
     A budget counts only the figures that it names. If it names `dollars` or tokens, and a step reports other tokens but
     not that figure, the run gets a warning.

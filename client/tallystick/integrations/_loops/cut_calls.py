@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import Context
 from dataclasses import dataclass
@@ -15,14 +15,16 @@ from tallystick.integrations._loops.options import LoopOptions
 from tallystick.integrations._loops.uncounted_calls import has_model_budget
 from tallystick.runs.current import CURRENT
 from tallystick.runs.log import BEGIN_AFTER_S
-from tallystick.runs.notes import BEGUN
+from tallystick.runs.notes import BEGUN, Notes
 from tallystick.runs.scope import Scope
+from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.execution import Execution, execution_of
 
 _UNCOUNTED: Final = (
     "a model call was cut off before its cost was known, so the budget hasn't counted it. The provider may still "
     "charge for it"
 )
+_UNCOUNTED_KEY: Final = digest_of(["cut call"])
 
 
 @dataclass
@@ -45,7 +47,7 @@ class PartialUsage:
         except (Exception, asyncio.CancelledError) as error:
             is_counted = self.count(options, error)
             if scope and is_counted and isinstance(error, asyncio.CancelledError) and has_model_budget(scope):
-                scope.run.replay.notes.add(BEGUN, _counted_key(scope, scope.attempt), {})  # Its step may get no end.
+                scope.run.replay.notes.add(BEGUN, _counted_key(scope.id, scope.attempt), {})  # Its step may not end.
             raise
 
     def count(self, options: LoopOptions, error: BaseException) -> bool:
@@ -58,7 +60,7 @@ class PartialUsage:
             options.report(self.model, self.input_tokens, self.output_tokens, is_cut=True)
         except Invalid:  # It must not replace the call's own error.
             if execution.budgeted:
-                execution.run.replay.notes.warn(_UNCOUNTED, digest_of(["cut call"]))
+                execution.run.replay.notes.warn(_UNCOUNTED, _UNCOUNTED_KEY)
             return False
         return True
 
@@ -77,7 +79,7 @@ def note_open_call(scope: Scope, model: str, options: LoopOptions) -> None:
         with scope.entered():
             PartialUsage(model).count(options, asyncio.CancelledError())
     elif has_model_budget(scope):
-        scope.run.replay.notes.add(BEGUN, _open_key(scope), {})
+        scope.run.replay.notes.add(BEGUN, _open_key(scope), {"model_call_in": [each.id for each in scope.chain[1:]]})
         write_notes_soon(scope)
 
 
@@ -86,6 +88,21 @@ def note_ended_call(scope: Scope) -> None:
     notes = scope.run.replay.notes
     if (note := notes.get(BEGUN, _open_key(scope))) and _live_execution(scope) and notes.withdraw([note]):
         write_notes_soon(scope)
+
+
+def warn_of_lost_calls(scope: Scope, name: str, options: LoopOptions) -> None:
+    """Take a step that a cancel has kept from its next attempt, which would have noticed a crash in a model call."""
+    replay, own = scope.run.replay, digest_of(name)
+    if not (has_model_budget(scope) and (execution := _live_execution(scope)) and replay.stored.get(name)):
+        return
+    is_free = isinstance(options.price, Mapping) and not any(options.price.values())
+    if is_free and {"input_tokens", "output_tokens"}.isdisjoint(execution.budgeted):
+        return
+    within = (each for each in replay.stored.by_name.values() if own == each.id or own in each.origin.outer_ids)
+    if any(each.label.startswith("model/") and _was_lost(each, replay.notes) for each in within) or any(
+        own in each.value.get("model_call_in", ()) for each in replay.notes.of_kind(BEGUN)
+    ):
+        execution.run.replay.notes.warn(_UNCOUNTED, _UNCOUNTED_KEY)
 
 
 def write_notes_soon(scope: Scope) -> None:
@@ -107,16 +124,22 @@ def _live_execution(scope: Scope) -> Execution | None:
 
 
 def _follows_lost_attempt(scope: Scope) -> bool:
-    """Return whether the last attempt at this step has a stored begin, but has neither ended nor been counted."""
     stored = scope.run.replay.stored.get(scope.inside)
-    if not (stored and stored.step) or stored.step.ended_seq or scope.attempt > stored.step.attempt + 1:
+    if not (stored and stored.step) or scope.attempt > stored.step.attempt + 1:
         return False
-    return scope.run.replay.notes.get(BEGUN, _counted_key(scope, stored.step.attempt)) is None
+    return _was_lost(stored, scope.run.replay.notes)
+
+
+def _was_lost(stored: StoredCall, notes: Notes) -> bool:
+    """Return whether the last attempt at a step has a stored begin, but has neither ended nor been counted."""
+    if not stored.step or stored.step.ended_seq:
+        return False
+    return notes.get(BEGUN, _counted_key(stored.id, stored.step.attempt)) is None
 
 
 def _open_key(scope: Scope) -> str:
     return digest_of(["open model call", scope.id])
 
 
-def _counted_key(scope: Scope, attempt: int) -> str:
-    return digest_of(["counted attempt", scope.id, attempt])
+def _counted_key(step_id: str, attempt: int) -> str:
+    return digest_of(["counted attempt", step_id, attempt])

@@ -20,7 +20,7 @@ from tallystick.errors import NotFound
 from tallystick.integrations._loops.ends import LoopEnd
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.log import returning
-from tallystick.runs.notes import BEGUN, DIVERGED
+from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
 from tallystick.runs.scope import Scope, outside_runs, write_notes_beside
@@ -135,7 +135,7 @@ def keep_worker(scope: Scope) -> None:
         with execution.suspension.calling(scope.chain[0]):
             await execution.cancellation.wait_for_jobs(scope.inside)
         if not execution.cancellation.open_job(scope.inside):
-            notes.withdraw_warnings(filter(None, [notes.get(DIVERGED, key)]))
+            notes.withdraw_warning(key)
 
     notes, key = scope.run.replay.notes, digest_of(["cut thread", scope.id])
     if execution.cancellation.open_job(scope.inside) and not execution.suspension.over.done():

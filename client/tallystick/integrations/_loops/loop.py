@@ -29,6 +29,7 @@ from tallystick.integrations._loops.changes import (
     check_before_approval,
     check_replaced_steps,
 )
+from tallystick.integrations._loops.cut_calls import warn_of_lost_calls
 from tallystick.integrations._loops.ends import (
     LoopEnd,
     ending_in_order,
@@ -200,7 +201,11 @@ class Loop:
         if is_tool:
             self._note_start(label, place)
 
+        has_attempted = False
+
         async def attempt() -> Any:
+            nonlocal has_attempted
+            has_attempted = True
             if name != first and (is_approved or (is_tool and end.is_made_again(first))):
                 _scope().identity = first  # The tool keeps its steps and its key.
                 warn_before_repeat(_scope())
@@ -262,6 +267,8 @@ class Loop:
                     result = await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
             except asyncio.CancelledError:
                 cut.set()
+                if self.options and not has_attempted and is_cut_for_good(outer):
+                    warn_of_lost_calls(outer, name, self.options)
                 raise
             except Exception as error:
                 if label == f"model/{self.name}" and is_outage(error) and not self.has_outage:

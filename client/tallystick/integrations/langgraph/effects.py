@@ -183,7 +183,7 @@ def _task(thread: int | None, name: str, effect: Effect, args: tuple[object, ...
     for ns, checkpoint_id in sorted(configurable["checkpoint_map"].items(), key=lambda pair: len(pair[0])):
         if not ns or own.startswith(f"{ns}|"):
             by_id.setdefault(checkpoint_id, ns)
-    if (scope := CURRENT.get()) and scope.on_call and not scope.effects:  # It is a node or tool under `run_graph`.
+    if (scope := CURRENT.get()) and scope.is_graph_part:
         scope.report("once", ONCE + name, uses_key=False, handling=sys.exception())
     parts = parts_of(saver)
     checkpoints = [(parts.names.place(configurable["thread_id"], ns), id_) for id_, ns in by_id.items()]

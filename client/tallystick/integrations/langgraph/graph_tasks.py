@@ -670,7 +670,7 @@ class GraphTasks(BaseCallbackHandler):
             raise Suspended
         if part.label != "model":
             self._check_call(parent, Action(parent.scope, part.label, part.scope.inside))
-        part.scope.on_call = partial(self._check_call, part)
+        part.scope.on_call, part.scope.is_graph_part = partial(self._check_call, part), True
         self._parts[run_id] = self._open[run_id] = part
         part.parent, part.is_silent = parent, parent.is_silent
         part.runner = self._runner()

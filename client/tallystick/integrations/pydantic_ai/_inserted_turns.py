@@ -19,7 +19,6 @@ from tallystick._model.digests import digest_of
 from tallystick.integrations._loops.loop import Loop
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, replies_in, save_rest, set_last_cut
 from tallystick.integrations.pydantic_ai._late_turns import depends_on_history
-from tallystick.runs.notes import DIVERGED
 from tallystick.runs.scope import Scope, outside_runs
 
 _BOTH_TURNS: Final = (
@@ -67,8 +66,8 @@ def is_other_turn(caller: Scope, own: Mapping[str, str], saved: Mapping[str, str
 
 def note_reached(caller: Scope, turn: Conversation) -> None:
     """Withdraw the warning about a saved turn whose place another one has taken, since the code still has both."""
-    notes, own = caller.run.replay.notes, replies_in(turn.messages[turn.new_message_index :])
-    notes.withdraw_warnings(filter(None, (notes.get(DIVERGED, _warning_key(key)) for key in own)))
+    for key in replies_in(turn.messages[turn.new_message_index :]):
+        caller.run.replay.notes.withdraw_warning(_warning_key(key))
 
 
 async def save_inserted(

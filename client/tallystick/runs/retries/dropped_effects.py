@@ -86,7 +86,7 @@ class Effects:
             return
         key = digest_of(["dropped effect", scope.identity])
         if not self._has_dropped():
-            self._notes.withdraw_warnings(filter(None, [self._notes.get(DIVERGED, key)]))
+            self._notes.withdraw_warning(key)
             return
         warning = (
             f"{self._label} had begun an effect in an earlier attempt, but has now ended without it. Its result may "
