@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.notes import BEGUN, Notes
+from tallystick.errors import Invalid
+from tallystick.integrations.langgraph.effect_inputs import content_digest
+from tallystick.integrations.langgraph.graph_parts import Part
+from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN
+from tallystick.runs.notes import BEGUN
+from tallystick.runs.run import Run
 
 
-class Start(NamedTuple):
+class _Start(NamedTuple):
     """A digest of what has started at one place in a series, such as the second subgraph of a task."""
 
     series: str
@@ -26,44 +32,100 @@ class _Series:
 
 
 class StartOrder:
-    """The starts that a run has noted, for one invocation of a graph."""
+    """The starts that a run has noted, for one invocation of a graph.
 
-    def __init__(self, notes: Notes) -> None:
-        self._notes = notes
+    Args:
+        on_loop: calls a function on the run's event loop, since any thread may start a subgraph.
+    """
+
+    def __init__(self, run: Run, on_loop: Callable[[Callable[[], object]], None]) -> None:
+        self._run, self._on_loop = run, on_loop
         self._series: defaultdict[str, _Series] = defaultdict(_Series)
-        for note in notes.of_kind(BEGUN):
+        self._arguments: dict[str, list[_Start]] = {}
+        """By the `ns` of a task, the arguments of its `@task` calls."""
+        for note in run.replay.notes.of_kind(BEGUN):
             for each in note.value.get("starts", ()):
-                self._learn(Start(*each))
+                self._learn(_Start(*each))
 
-    def has_changed(self, start: Start) -> bool:
+    def check_subgraph(self, task: Part, ns: str, given: object, *, is_strict: bool) -> None:
+        """Refuse to continue a subgraph with the input of another.
+
+        Args:
+            is_strict: also refuse an input that a new reply of the task's model has changed.
+        """
+        task.starts.add(ns)
+        self._check(task, start := _Start(digest_of(["subgraph", task.ns]), ns, content_digest(given)))
+        if is_strict and self._has_changed(start) and task.has_reply():
+            task.refusal = Invalid(
+                f"{task.label} has called its model again and gives a subgraph another input than before, but would "
+                "get the result for the earlier one. Call that subgraph in a later node or in after_model middleware, "
+                f"and {SEND_AGAIN}"
+            )
+            raise task.refusal
+        self._note(start)
+
+    def check_arguments(self, task: Part, given: object) -> None:
+        """Refuse to give a call of a `@task` the result of another."""
+        calls = self._arguments.setdefault(task.ns, [])
+        calls.append(_Start(digest_of(["arguments", task.ns]), str(len(calls)), content_digest(given)))
+        task.starts.add(calls[-1].place)
+        self._check(task, calls[-1])
+
+    def check_function(self, task: Part, label: str, number: int) -> bool:
+        """Check the name of a `@task` that really starts. At another place, it would be repeated with a new key.
+
+        Returns:
+            Whether this has added a note, which must be stored before the `@task` can have an effect.
+        """
+        if arguments := self._arguments.get(task.ns, [])[number : number + 1]:
+            other = arguments[0]
+        else:
+            other = _Start(digest_of([label, task.ns]), str(number), "")
+            if self._series[other.series].at.keys() - {other.place}:
+                task.refusal = Invalid(
+                    f"{task.label} calls {label} more than once. In a subgraph or with a cache, run_graph can't see "
+                    "whether a replay swaps those results. Make that function a step, or give each call a Send"
+                )
+        start = _Start(digest_of(["function", task.ns]), str(number), digest_of([label, other.digest]))
+        self._check(task, start)
+        return self._note(start, other)
+
+    def _check(self, task: Part, start: _Start) -> None:
+        if self._has_moved(start):
+            task.refusal = Invalid(
+                f"{task.label} starts its subgraphs or @task calls in another order than before, so LangGraph would "
+                "swap their results. Give each a Send, or use steps"
+            )
+        if task.refusal:
+            raise task.refusal
+        if self._has_changed(start):
+            self._run.warn(
+                f"{task.label} gives a subgraph or @task another input than before, but may get the old result. "
+                "Compute that input in a step or in an earlier node"
+            )
+
+    def _has_changed(self, start: _Start) -> bool:
         """Return whether something else has started at this place before."""
         return self._series[start.series].at.get(start.place, start.digest) != start.digest
 
-    def has_moved(self, start: Start) -> bool:
+    def _has_moved(self, start: _Start) -> bool:
         """Take the next start, and return whether it had another place before."""
         series = self._series[start.series]
-        if self.has_changed(start):
+        if self._has_changed(start):
             series.displaced.add(series.at[start.place])
             return start.digest in series.digests
         return start.digest in series.displaced and start.place not in series.at
 
-    def is_only_one(self, start: Start) -> bool:
-        """Return whether its series has no other place."""
-        return self._series[start.series].at.keys() <= {start.place}
-
-    def add(self, *starts: Start) -> list[Start]:
-        """Keep those starts that are the first at their places, and return them for `note`."""
+    def _note(self, *starts: _Start) -> bool:
+        """Keep those starts that are the first at their places, and return whether there were any."""
         new = [each for each in starts if each.place not in self._series[each.series].at]
         for each in new:
             self._learn(each)
-        return new
+        if rows := [list(each) for each in new]:
+            self._on_loop(lambda: self._run.replay.notes.add(BEGUN, digest_of(repr(rows)), {"starts": rows}))
+        return bool(rows)
 
-    def note(self, starts: list[Start]) -> None:
-        """Store starts with the run's next notes. Call this on the run's event loop."""
-        rows = [list(each) for each in starts]
-        self._notes.add(BEGUN, digest_of(repr(rows)), {"starts": rows})
-
-    def _learn(self, start: Start) -> None:
+    def _learn(self, start: _Start) -> None:
         series = self._series[start.series]
         series.at[start.place] = start.digest
         series.digests.add(start.digest)

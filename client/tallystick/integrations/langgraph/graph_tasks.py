@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -23,7 +22,7 @@ from langchain_core.messages import AIMessageChunk, ToolMessage
 from langchain_core.outputs import LLMResult
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
-from langgraph.checkpoint.base import Checkpoint, CheckpointTuple, copy_checkpoint
+from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.constants import TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from pydantic_core import to_jsonable_python
@@ -44,25 +43,21 @@ from tallystick.integrations._loops.missed_answers import MissedAnswers, lost_an
 from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.options import LoopOptions
 from tallystick.integrations._loops.uncounted_calls import has_model_budget, watching_calls
-from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_attempts import prepare_next_attempt, warn_of_earlier_attempt
-from tallystick.integrations.langgraph.graph_order import Start, StartOrder
+from tallystick.integrations.langgraph.graph_order import StartOrder
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_pools import watching_threads
 from tallystick.integrations.langgraph.graph_secrets import check_tool_input
 from tallystick.integrations.langgraph.graph_settling import Settling
 from tallystick.integrations.langgraph.graph_shape import (
-    DEPLOY_EARLIER,
     SEND_AGAIN,
-    due_nodes,
-    mixes_edges,
-    rival_edges,
-    skips_node,
 )
 from tallystick.integrations.langgraph.graph_streams import note_unparsed, stream_error
+from tallystick.integrations.langgraph.graph_subgraphs import ContinuedSubgraphs
 from tallystick.integrations.langgraph.graph_text import GraphText
+from tallystick.integrations.langgraph.graph_timeouts import LateModelError, Timeouts
 from tallystick.integrations.langgraph.graph_tools import (
     check_own_key,
     forget_begun_tools,
@@ -72,7 +67,7 @@ from tallystick.integrations.langgraph.graph_tools import (
     note_shared_ids,
     warn_of_dropped_tools,
 )
-from tallystick.integrations.langgraph.interrupts import NO_OUTPUT, is_asked_per_call
+from tallystick.integrations.langgraph.interrupts import is_asked_per_call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.limits.limit_block import AROUND
@@ -80,22 +75,12 @@ from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Action, Caller, Scope, outside_runs
-from tallystick.runs.step_clock import StepClock
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.values import Suspended
 
-_REPEATS_TASKS: Final = not is_at_least("langgraph", "1.3")
-_REPEATED: Final = (
-    "LangGraph 1.2 has continued a subgraph, and repeats the finished tasks beside an unfinished one there. They keep "
-    "their effect keys, but check their other effects, and upgrade LangGraph"
-)
-_NO_RETRY: Final = (
-    "Its parallel tasks have taken the edges of two graphs, so a retry could run the nodes after them twice. Check "
-    f"which effects have happened, and {SEND_AGAIN}"
-)
 _THREAD_WAITS_S: Final = 1.0
 """How long a tool's thread waits for a note. The event loop that writes it may itself be waiting for that thread."""
 _NS: Final = "langgraph_checkpoint_ns"
@@ -107,10 +92,6 @@ _FAILING: Final[ContextVar[_FailingStarts | None]] = ContextVar("tallystick_grap
 register_configure_hook(_FAILING, inheritable=True)
 
 
-class LateModelError(Exception):
-    """Model calls have timed out, and get their `TimeoutError` at once when the graph is invoked again."""
-
-
 class GraphTasks(BaseCallbackHandler):
     """The parts of one invocation of a graph. Any thread may call the callbacks.
 
@@ -120,6 +101,7 @@ class GraphTasks(BaseCallbackHandler):
         finished_with_tools: the ids of the finished tasks that have called a tool.
         interrupted: by the id of each interrupt, the innermost part that it has ended.
         answers: those that its tasks and tools must not skip.
+        continued: the subgraphs that continue from their checkpoints.
         held_starts: what tasks have to await before they start.
         mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
     """
@@ -158,15 +140,9 @@ class GraphTasks(BaseCallbackHandler):
         self._unsaved: Callable[[str], UnsavedTurn] = lambda task: UnsavedTurn(scope.run.replay.notes, [turn, task])
         """The thread's state learns of a subagent's tool calls only when the task around them finishes."""
         self._text = GraphText(scope, turn)
-        self._order = StartOrder(scope.run.replay.notes)
-        self._arguments: dict[str, list[Start]] = {}
-        """By the `ns` of a task, the arguments of its `@task` calls."""
+        self._order = StartOrder(scope.run, self._on_loop)
         self.interrupted: Final[dict[str, Part]] = {}
-        self._due: dict[str, tuple[CheckpointTuple, Part]] = {}
-        """By the `ns` of a subgraph that continues, its checkpoint and its caller, until its due nodes have run."""
-        self._continued: dict[UUID, str] = {}
-        self._written: dict[tuple[str, str], set[str]] = {}
-        """By the `ns` and id of such a checkpoint, the channels that its tasks have written."""
+        self.continued: Final = ContinuedSubgraphs()
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
         self._root.is_silent = is_subagent  # A subagent writes for another model.
         self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
@@ -180,10 +156,8 @@ class GraphTasks(BaseCallbackHandler):
         self._callers: dict[str, Scope] = {}
         self._lock = threading.Lock()
         self.permits = GraphPermits(scope.run) if options.model.limit or options.tool.limit else None
-        self._limit, self._timed_out, self._starts = asyncio.timeout(None), timed_out, Counter[str]()
+        self._timeouts = Timeouts(self._open, timed_out)
         self._failing = _FailingStarts()
-        self._late: list[Part] = []
-        self._beside_late: set[Part] = set()
         self._last_step: int | None = None
 
     @asynccontextmanager
@@ -196,22 +170,22 @@ class GraphTasks(BaseCallbackHandler):
         threads = watching_threads() if has_limit or has_model_budget(scope) else nullcontext()
         try:
             with CURRENT.narrowed_by(self._scope_of_code), self.permits.running() if self.permits else nullcontext():
-                async with self._limit:
+                async with self._timeouts.invocation:
                     with watching_calls(scope, "a graph", has_limit=has_limit), threads:
                         yield
         except asyncio.CancelledError:
             self._was_cut = not self._execution.suspension.over.done()
             raise
         except TimeoutError:
-            if not self._limit.expired():
+            if not self._timeouts.invocation.expired():
                 raise
             # A callback can raise an error only at the start of a call, so a fallback needs another invocation.
-            for late in self._late:
+            for late in self._timeouts.late:
                 if self._parts.get(late.ns, late).tool_calls:  # That would repeat them.
                     error = late.timeout_error()
                     self.failed[id(error)] = (error, late)
                     raise error from None
-            self._timed_out.update(each.place for each in self._late)
+            self._timeouts.fail_in_next_invocation()
             raise LateModelError from None
         finally:
             _RUNNING.set(None)
@@ -220,54 +194,20 @@ class GraphTasks(BaseCallbackHandler):
                 self._end(run_id, asyncio.CancelledError())
 
     def check_input(self, ns: str, found: CheckpointTuple | None, run_id: UUID, given: object) -> None:
-        """Refuse to continue a subgraph with the input of another. LangGraph knows them only by their order."""
+        """Check a subgraph that has read its checkpoint. LangGraph knows a task's subgraphs only by their order."""
         if (task := self._parts.get(ns) or self._parts.get(ns.rpartition("|")[0])) is None:
             return
         if run_id in self._chains:
             self._parts[run_id].check_waiting()
             self._subgraphs[run_id] = ns
-        task.starts.add(ns)
-        self._check_order(task, start := Start(digest_of(["subgraph", task.ns]), ns, content_digest(given)))
-        if found and self._order.has_changed(start) and self._execution.is_strict and task.has_reply():
-            task.refusal = Invalid(
-                f"{task.label} has called its model again and gives a subgraph another input than before, but would "
-                "get the result for the earlier one. Call that subgraph in a later node or in after_model middleware, "
-                f"and {SEND_AGAIN}"
-            )
-            raise task.refusal
-        self._note_starts(start)
-        if found and due_nodes(found):  # LangGraph changes the checkpoint in place.
-            self._due[ns] = found._replace(checkpoint=copy_checkpoint(found.checkpoint)), task
-            self._continued[run_id] = ns
-            written = self._written[ns, found.checkpoint["id"]] = {each[1] for each in found.pending_writes or ()}
-            if _REPEATS_TASKS and written - NO_OUTPUT:
-                self._on_loop(partial(self._run.replay.notes.warn, _REPEATED, digest_of(["repeated tasks"])))
-
-    def without_rival_edges(self, ns: str, checkpoint_id: str, writes: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
-        """Keep the result of a task, but no edge that would split a subagent's loop when the run is retried."""
-        written, channels = self._written.get((ns, checkpoint_id), set()), {name for name, _ in writes}
-        kept = channels - rival_edges(written.copy(), channels)
-        written.update(kept)
-        return [each for each in writes if each[0] in kept]
-
-    def check_checkpoint(self, ns: str, new: Checkpoint | None) -> None:
-        """Refuse the checkpoint of a subgraph that has skipped a node or split its loop. None stands for new input."""
-        if (due := self._due.pop(ns, None)) and new:
-            written, channels = {*self._written.get((ns, due[0].checkpoint["id"]), ())}, {*new["channel_values"]}
-            if skips_node(due[0], new):
-                raise due[1].refuse_subgraph(advice=_NO_RETRY if mixes_edges(due[0], written) else DEPLOY_EARLIER)
-            if rival_edges(channels & written, channels - written):
-                raise due[1].refuse_subgraph("has other middleware than when its parallel tool calls began")
-            if due_nodes(due[0]) & due_nodes(after := CheckpointTuple({}, new, {})):
-                self._due[ns] = after, due[1]
+        self._order.check_subgraph(task, ns, given, is_strict=bool(found) and self._execution.is_strict)
+        if found and (warning := self.continued.begin(run_id, ns, found, task)):
+            self._on_loop(partial(self._run.replay.notes.warn, warning, digest_of(["repeated tasks"])))
 
     def check_arguments(self, given: object) -> None:
-        """Do the same for a call of a `@task`, before its caller can get a stored result."""
+        """Check a call of a `@task`, before its caller can get a stored result."""
         if task := self._parts.get(self._caller({})[0].ns):
-            calls = self._arguments.setdefault(task.ns, [])
-            calls.append(Start(digest_of(["arguments", task.ns]), str(len(calls)), content_digest(given)))
-            task.starts.add(calls[-1].place)
-            self._check_order(task, calls[-1])
+            self._order.check_arguments(task, given)
 
     def check_new_interrupt(self, interrupt_id: str, value: Any) -> None:
         """Warn if an interrupt comes too late for the effect of its part, or of the tool that it asks about."""
@@ -278,34 +218,6 @@ class GraphTasks(BaseCallbackHandler):
                 name = call_name(self._run.name, label, call_digest(label, name, _json(value.get("tool_call_id"))), 1)
             if self.answers.warn_if_too_late(name, label):  # That warning also covers a tool that is then declined.
                 forget_begun_tools(part)
-
-    def _check_function(self, run_id: UUID, task: Part, label: str, number: int) -> None:
-        """Check the name of a `@task` that really starts. At another place, it would be repeated with a new key."""
-        if arguments := self._arguments.get(task.ns, [])[number : number + 1]:
-            other = arguments[0]
-        elif not self._order.is_only_one(other := Start(digest_of([label, task.ns]), str(number), "")):
-            task.refusal = Invalid(
-                f"{task.label} calls {label} more than once. In a subgraph or with a cache, run_graph can't see "
-                "whether a replay swaps those results. Make that function a step, or give each call a Send"
-            )
-        start = Start(digest_of(["function", task.ns]), str(number), digest_of([label, other.digest]))
-        self._check_order(task, start)
-        if self._note_starts(start, other):
-            self.held_starts[run_id] = self._store_starts
-
-    def _check_order(self, task: Part, start: Start) -> None:
-        if self._order.has_moved(start):
-            task.refusal = Invalid(
-                f"{task.label} starts its subgraphs or @task calls in another order than before, so LangGraph would "
-                "swap their results. Give each a Send, or use steps"
-            )
-        if task.refusal:
-            raise task.refusal
-        if self._order.has_changed(start):
-            self._run.warn(
-                f"{task.label} gives a subgraph or @task another input than before, but may get the old result. "
-                "Compute that input in a step or in an earlier node"
-            )
 
     def _check_call(self, part: Part, action: Action) -> None:
         """Stop a part before it acts without an answer, or repeats an effect with another key."""
@@ -337,11 +249,6 @@ class GraphTasks(BaseCallbackHandler):
             self._end(run_id, part.refusal)
             raise part.refusal
 
-    def _note_starts(self, *starts: Start) -> bool:
-        if new := self._order.add(*starts):
-            self._on_loop(lambda: self._order.note(new))
-        return bool(new)
-
     async def _store_starts(self) -> None:
         """Store the start of a `@task` or tool before it can have an effect. A task's key follows from its place."""
         with outside_runs(), self._execution.suspension.reaching_store():
@@ -363,7 +270,8 @@ class GraphTasks(BaseCallbackHandler):
         else:
             part, path = self._task(outer, metadata), metadata["langgraph_path"]
             if is_function := path[-1] is True:
-                self._check_function(run_id, self._parts[parent.ns], part.label, path[2])
+                if self._order.check_function(self._parts[parent.ns], part.label, path[2]):
+                    self.held_starts[run_id] = self._store_starts
             elif parent is not self._root:
                 parent.check_waiting()
                 self._subgraphs[event.get("parent_run_id")] = part.ns.rpartition("|")[0]
@@ -521,8 +429,7 @@ class GraphTasks(BaseCallbackHandler):
             await self._on_finished(part.ns.rpartition(":")[2], output.tool_call_id)
 
     def on_chain_end(self, *_: Any, run_id: UUID, **_event: Any) -> None:
-        if due := self._due.get(self._continued.pop(run_id, "")):
-            raise due[1].refuse_subgraph()
+        self.continued.check_end(run_id)
         self._check_end(run_id)
         self._end(run_id, None)
 
@@ -585,10 +492,8 @@ class GraphTasks(BaseCallbackHandler):
             name = failed.pop() if failed else call_name(self._run.name, label, digest, outer.counts.next(digest))
         part = Part(label, parent.ns, parent.task, self._scope(outer, name), outer, retry, model)
         part.request, part.is_in_step = request, parent.is_in_step or outer is not parent.scope
-        self._starts[series := f"{outer.inside} {label} {part.model}"] += 1
-        part.place = series, self._starts[series]
+        error: Exception | None = self._timeouts.earlier_error(part)
         self._begin(run_id, parent, part)
-        error: Exception | None = part.timeout_error() if part.place in self._timed_out else None
         if retry.limit and event.get("batch_size", 1) > 1:
             error = Invalid(
                 "a model with a limit can't take several prompts in one call, since LangChain sends none of them "
@@ -610,7 +515,7 @@ class GraphTasks(BaseCallbackHandler):
 
     def _start_with_permit(self, run_id: UUID, part: Part) -> None:
         self._check_budget(run_id, part)
-        self._start_timer(part)
+        self._admit(part)
 
     def _check_budget(self, run_id: UUID, part: Part) -> None:
         """Refuse a part that would keep spending. That also ends the tasks around it if their code catches it."""
@@ -629,42 +534,18 @@ class GraphTasks(BaseCallbackHandler):
         scope.record_call(_tasks_in(scope))
         return scope
 
-    def _start_timer(self, part: Part) -> None:
-        def expire() -> None:
-            if not self._late and part.label == "model":
-                self._beside_late = {each for each in [*self._open.values()] if each.timer and each.label == "model"}
-            self._late.append(part)
-            self._stop_timer(part)
-
-        def set_left(left_s: float | None) -> None:
-            if part.timer is not None:
-                part.timer.cancel()
-            if left_s is not None and part.scope.clock:
-                part.timer = self._run.loop.call_later(left_s, expire)
-
+    def _admit(self, part: Part) -> None:
         part.is_admitted = True
         if part.label == "model":
             note_open_call(part.scope, part.model, self._options)
-        if part.is_call and (timeout_s := part.retry.timeout_s):
-            part.scope.clock = StepClock(timeout_s, set_left, stops_for_questions=True)
-            set_left(timeout_s)
-
-    def _stop_timer(self, part: Part) -> None:
-        """End the invocation once the model calls beside a late one have ended or are late too."""
-        if part.timer is not None:
-            part.timer.cancel()
-            part.scope.clock = None
-            self._beside_late.discard(part)
-            if self._late and not (self._beside_late or self._limit.expired()):
-                with suppress(RuntimeError):  # The invocation has ended.
-                    self._limit.reschedule(0)
+        self._timeouts.start(part)
 
     def _begin(self, run_id: UUID, parent: Part, part: Part) -> None:
         def begin() -> None:
             self._execution.suspension.count_call(part.outer, 1)
             warn_of_earlier_attempt(part)
             if not part.retry.limit:
-                self._start_timer(part)
+                self._admit(part)
 
         if self._execution.suspension.over.done():  # LangGraph would pass a suspension to a node's error handler.
             raise Suspended
@@ -729,9 +610,7 @@ class GraphTasks(BaseCallbackHandler):
             may_continue = is_cancel and not (is_abandoned and part.label == "model")
             if self.permits and not (may_continue and self.permits.is_held_by_thread(run_id)):
                 self.permits.end(run_id, waits_for_jobs=may_continue or part.label != "model")
-            if part in self._late and not is_cancel and self._limit.when() is None:
-                self._late.remove(part)
-            self._stop_timer(part)
+            self._timeouts.end(part, is_cancel=is_cancel)
             if (part.is_function or part.label.startswith("tool/")) and (error is None or scope.has_read_key):
                 part.outer.failures.count_work(1)  # It may be the fallback for a call that has failed.
             if error is not None and not suspension.over.done():

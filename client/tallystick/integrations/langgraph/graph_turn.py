@@ -67,12 +67,12 @@ from tallystick.integrations.langgraph.graph_shape import (
 from tallystick.integrations.langgraph.graph_tasks import (
     GraphTasks,
     HoldingStarts,
-    LateModelError,
     check_subgraph,
     check_task_call,
 )
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.graph_thread import TurnThread
+from tallystick.integrations.langgraph.graph_timeouts import LateModelError
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
 from tallystick.integrations.langgraph.unfinished_turns import FINISHED, with_tool_results
@@ -693,7 +693,7 @@ class _Turn:
         run, over = self._scope.run, self._execution.suspension.over
         self._stored_tasks.add(task)
         if not task and self._tasks:
-            self._tasks.check_checkpoint(place.ns, new)
+            self._tasks.continued.check_checkpoint(place.ns, new)
             self._note_shape()
         if not (task or place.ns):
             self._checkpoints += 1
@@ -712,7 +712,7 @@ class _Turn:
         self._note_shape()
         self._note_context()
         check_secrets(self._scope.run, self._saver, writes)
-        return self._tasks.without_rival_edges(ns, checkpoint_id, writes) if self._tasks else writes
+        return self._tasks.continued.without_rival_edges(ns, checkpoint_id, writes) if self._tasks else writes
 
     def _note_context(self) -> None:
         """Note a change of the context before a task's result is stored, since a replay skips that task."""
