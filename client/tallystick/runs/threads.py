@@ -17,6 +17,7 @@ from weakref import WeakSet
 
 from tallystick._inspection.stacks import callers
 from tallystick._util.caller_thread import running_loop
+from tallystick.runs.lanes import LANE, Lane
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT
 
@@ -182,12 +183,16 @@ class RunExecutor(ThreadPoolExecutor):
         task = cancels.new_task(self)
         threads = {} if scope is None or scope.inside else scope.run.threads
         context.run(POOL_TASK.set, task)
+        context.run(LANE.set, lane := Lane(is_thread=True))
         if scope is not None:
             scope.failures.task_begins(sys.exception())
 
         def call() -> ResultT:
             threads[task] = threading.get_ident()
-            return task.thread.run(lambda: context.run(cancels.run, parent, partial(fn, *args, **kwargs)))
+            try:
+                return task.thread.run(lambda: context.run(cancels.run, parent, partial(fn, *args, **kwargs)))
+            finally:
+                lane.end()  # A callback of the future could come after the code that waits for it.
 
         def forget(_: object = None) -> None:
             self._unfinished.remove(task)

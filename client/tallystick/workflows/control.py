@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from typing import Final, cast
-from weakref import WeakSet
 
 from tallystick._model.json import JSON
 from tallystick._util.task_cancels import clear_cancels
-from tallystick.errors import Invalid, QuotaExceeded, Reason, Unavailable, Undecided
+from tallystick.errors import QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_of_program
-from tallystick.runs.identity import EDIT_CONTEXT, LIMIT, READ_CONTEXT, RECEIVE, SLEEP, WAITS
+from tallystick.runs.identity import LIMIT, WAITS
 from tallystick.runs.previews import with_stored_path
-from tallystick.runs.races.contestants import contestants_of
-from tallystick.runs.races.first import FIRST
 from tallystick.runs.retry import exit_as_error, mark_ordinary
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.abandoned_threads import AbandonedThreads
+from tallystick.workflows.call_order import CallOrder
 from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
 from tallystick.workflows.cut_waits import CutWaits
@@ -45,15 +43,8 @@ from tallystick.workflows.values import Suspended
 
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""
-_SURVEYS_AT_ONCE: Final = 16
-"""Further blocks in one iteration of the event loop share a survey, so that a large `gather` doesn't stall the loop."""
 
 _UNDOING: Final = frozenset({"run.cancel", "run.retry", "run.resolve", "agent.schedule", "agent.unschedule"})
-_COUNTED: Final = frozenset(
-    {RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read", EDIT_CONTEXT, READ_CONTEXT}
-)
-"""Equal calls of these have different outcomes, and only their order says which one is whose."""
-_WITHOUT_KEY: Final = (RECEIVE, "agent.read", LIMIT)
 
 
 class WorkflowControl:
@@ -78,13 +69,12 @@ class WorkflowControl:
         self.skipped_calls: Final = SkippedCalls()
         self.failed_cleanups: Final = FailedCleanups()
         self._call_count = 0
-        self._entering: list[str] = []
         self.late_spending: Final = LateSpending(stored, output, delays)
         self.direct_model_calls: Final = DirectModelCalls(suspension)
         self._late_cancels: dict[Call, asyncio.CancelledError] = {}
         """Under a budget, a step that has returned stores its result before its caller gets the run's cancel."""
         self.ending: Final = Ending(suspension, cancellation, has_budget=bool(stored.budgeted))
-        self._overtaken: dict[str, WeakSet[object]] = {}
+        self._order = CallOrder(code)
 
     @property
     def output(self) -> StepOutput:
@@ -98,8 +88,8 @@ class WorkflowControl:
         main = self._code.main
         if self._cancellation.is_delivered and main is not None and asyncio.current_task() is main:
             main.uncancel()  # Otherwise `asyncio.timeout` in the cleanup would take its own cancel for this one.
-        if (call.label in _COUNTED or call.is_exclusive) and not call.caller.scope.inside:
-            self._check_order(call)
+        if not call.caller.scope.inside:
+            self._order.check(call)
         if not self._call_count and call.caller.scope.run.replay.has_blocks:
             from tallystick.runs.limits.permits import permits_of
 
@@ -283,41 +273,6 @@ class WorkflowControl:
         await self._delays.wait(call, pause_s)
         if call.caller.is_thread:
             await self._cancellation.admit(call)
-
-    def _check_order(self, call: Call) -> None:
-        """Refuse a call if an equal one has come first by chance, since a later execution could swap their outcomes.
-
-        Kept results return in their first order. That orders the calls of tasks, but not those of threads, and not
-        those that follow a timer, a thread or the network.
-        """
-        own: object = POOL_TASK.get() or asyncio.current_task()
-        if own in self._overtaken.get(call.digest, ()):
-            remedy = "Give each a `key`" if call.label not in _WITHOUT_KEY else "Call it in one of them"
-            raise Invalid(
-                f"two parallel tasks or threads of workflow {self._stored.workflow} call {call.label}, and a later "
-                f"execution could swap their results. {remedy}, or move it into a step with arguments"
-            )
-        others: list[object] = [each for each in list(call.caller.scope.run.threads) if each is not self._code]
-        if not self._code.is_blocking and own is not self._code.main:
-            if call.is_exclusive:
-                self._entering.append(call.digest)
-            if not call.is_exclusive or len(self._entering) <= _SURVEYS_AT_ONCE:
-                others += (waiting := self._code.survey().left_to_chance())
-                if call.is_exclusive and len(self._entering) == 1:
-                    asyncio.get_running_loop().call_soon(self._survey_for_blocks, waiting)
-        callers = [each.caller for each in contestants_of(call.caller.scope, own)]  # They wait for this task's end.
-        self._overtake(call.digest, [each for each in others if each is not own and each not in callers])
-
-    def _survey_for_blocks(self, waited_before: Sequence[object]) -> None:
-        """Make the shared survey. It runs before any task that was waiting while those blocks were entered."""
-        digests, self._entering = set(self._entering[_SURVEYS_AT_ONCE:]), []
-        waiting = [*waited_before, *self._code.survey().left_to_chance()] if digests else []
-        for digest in digests:
-            self._overtake(digest, waiting)
-
-    def _overtake(self, digest: str, others: Sequence[object]) -> None:
-        if others:
-            self._overtaken.setdefault(digest, WeakSet()).update(others)
 
 
 def _may_undo(call: Call) -> bool:

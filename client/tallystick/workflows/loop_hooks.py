@@ -19,6 +19,7 @@ from weakref import WeakSet
 from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick.runs.changes.newest_outcomes import TaskNode
 from tallystick.runs.current import CURRENT
+from tallystick.runs.lanes import LANE, Lane
 from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.races.contestants import contestants_around
 from tallystick.runs.threads import AwaitedThread
@@ -97,7 +98,7 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], node: TaskNode) -> None:
         self.__wrapped__, self._pid = coroutine, os.getpid()
-        self._node, self._has_begun = node, False
+        self._node, self._lane, self._has_begun = node, Lane(), False
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__wrapped__, name)
@@ -121,6 +122,7 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
         if not self._has_begun:
             self._has_begun = True
             self._node.begin()
+            LANE.set(self._lane)
         has_ended = True  # Unless it yields, since a result comes as `StopIteration`.
         try:
             awaited, has_ended = method(*args), False
@@ -135,6 +137,9 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
         finally:
             if has_ended:
                 self._node.end()
+                self._lane.end()
+        if awaited is not None:  # `asyncio.sleep(0)` yields None, and keeps the order of tasks.
+            self._lane.waits()
         return awaited
 
 

@@ -396,3 +396,28 @@ def test_a_run_warns_if_a_pool_drops_the_error_of_a_cleanup(client):
         with pytest.raises(tallystick.RunCancelled):
             run.result(timeout_s=WITHIN_S)
     assert ["release_room has ended with ConnectionError" in each for each in run.info().warnings] == [True]
+
+
+@tallystick.step
+def charge(*, effect_key):
+    effects.append("charged")
+    until_sync(lambda: "submitted" in effects)
+
+
+@tallystick.workflow(strict=True)
+def charging_twice(agent, is_parallel):
+    with agent.executor(2) as pool:
+        if is_parallel:
+            charges = [pool.submit(charge), pool.submit(charge)]
+        effects.append("submitted")
+        for number in range(2):
+            (charges[number] if is_parallel else pool.submit(charge)).result()
+
+
+def test_a_strict_run_refuses_equal_effects_only_on_parallel_threads(client):
+    client.agent("in-turn").run(charging_twice, False)
+    assert effects.count("charged") == 2
+    effects.clear()
+    with pytest.raises(tallystick.Invalid, match="could swap their results"):
+        client.agent("at-once").run(charging_twice, True)
+    assert effects.count("charged") == 1

@@ -1,0 +1,134 @@
+"""Notice equal calls of parallel tasks or threads. Only their order tells them apart, so a replay could swap them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+from weakref import WeakSet
+
+from tallystick._model.digests import digest_of
+from tallystick.errors import Invalid
+from tallystick.runs.call import Call
+from tallystick.runs.changes.candidates import is_of_program
+from tallystick.runs.current import FRAMEWORK_LOOPS
+from tallystick.runs.identity import ASK, EDIT_CONTEXT, LIMIT, READ_CONTEXT, RECEIVE, SLEEP
+from tallystick.runs.lanes import Moment, here, may_swap
+from tallystick.runs.notes import DIVERGED
+from tallystick.runs.races.contestants import contestants_in, contestants_of
+from tallystick.runs.races.first import FIRST
+from tallystick.runs.scope import write_notes_beside
+from tallystick.runs.threads import POOL_TASK
+from tallystick.workflows.code import Code
+
+_SURVEYS_AT_ONCE: Final = 16
+"""Further blocks in one iteration of the event loop share a survey, so that a large `gather` doesn't stall the loop."""
+
+_COUNTED: Final = frozenset(
+    {RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read", EDIT_CONTEXT, READ_CONTEXT}
+)
+"""Equal calls of these have different outcomes, and only their order says which one is whose."""
+_WITHOUT_KEY: Final = (RECEIVE, "agent.read", LIMIT)
+
+
+class CallOrder:
+    """Checks the calls that one execution makes outside steps."""
+
+    def __init__(self, code: Code) -> None:
+        self._code = code
+        self._overtaken: dict[str, WeakSet[object]] = {}
+        """By the digest of a counted call, the tasks and threads that it may have overtaken."""
+        self._entering: list[str] = []
+        self._last: dict[tuple[str, str], Moment] = {}
+        """Where each step or question was last called, by its digest and that of its other arguments."""
+
+    def check(self, call: Call) -> None:
+        """Refuse a call, or warn of it, if an equal one has come first by chance."""
+        if call.label in _COUNTED or call.is_exclusive:
+            self._check_counted(call)
+        elif _is_step_or_question(call):
+            self._check_step_or_question(call)
+
+    def _check_step_or_question(self, call: Call) -> None:
+        """A survey for each step would cost too much, so these are compared by their lanes."""
+        if (now := here()) is None:
+            return
+        before, self._last[call.digest, call.given] = self._last.get((call.digest, call.given)), now
+        is_swappable = before is not None and may_swap(before, now)
+        if call.label == ASK:
+            remedy = "Say in each question what it is about, or give each an `id`"
+        else:
+            remedy = "Give each call an argument that tells it from the others, since `self` and closures don't count"
+        if (is_swappable and _may_refuse(call)) or self._was_refused(call):
+            raise self._refusal(call, remedy)
+        if is_swappable:
+            call.caller.scope.run.replay.notes.warn(_problem(call, remedy), digest_of(["swappable", call.label]))
+
+    def _check_counted(self, call: Call) -> None:
+        own: object = POOL_TASK.get() or asyncio.current_task()
+        if own in self._overtaken.get(call.digest, ()) or self._was_refused(call):
+            remedy = "Give each a `key`" if call.label not in _WITHOUT_KEY else "Call it in one of them"
+            raise self._refusal(call, f"{remedy}, or move it into a step with arguments")
+        others: list[object] = [each for each in list(call.caller.scope.run.threads) if each is not self._code]
+        if not self._code.is_blocking and own is not self._code.main:
+            if call.is_exclusive:
+                self._entering.append(call.digest)
+            if not call.is_exclusive or len(self._entering) <= _SURVEYS_AT_ONCE:
+                others += (waiting := self._code.survey().left_to_chance())
+                if call.is_exclusive and len(self._entering) == 1:
+                    asyncio.get_running_loop().call_soon(self._survey_for_blocks, waiting)
+        callers = [each.caller for each in contestants_of(call.caller.scope, own)]  # They wait for this task's end.
+        self._overtake(call.digest, [each for each in others if each is not own and each not in callers])
+
+    def _survey_for_blocks(self, waited_before: Sequence[object]) -> None:
+        """Make the shared survey. It runs before any task that was waiting while those blocks were entered."""
+        digests, self._entering = set(self._entering[_SURVEYS_AT_ONCE:]), []
+        waiting = [*waited_before, *self._code.survey().left_to_chance()] if digests else []
+        for digest in digests:
+            self._overtake(digest, waiting)
+
+    def _overtake(self, digest: str, others: Sequence[object]) -> None:
+        if others:
+            self._overtaken.setdefault(digest, WeakSet()).update(others)
+
+    def _refusal(self, call: Call, remedy: str) -> Invalid:
+        """The run may be suspended before the error ends it, so a warning shows it, and keeps it for the replay."""
+        run, problem = call.caller.scope.run, _problem(call, remedy)
+        run.replay.notes.warn(problem, _refusal_key(call))
+        write_notes_beside(run)
+        return Invalid(problem)
+
+    def _was_refused(self, call: Call) -> bool:
+        """Return whether a parallel call equals a refused one. In a replay, it could get the outcome of its rival."""
+        notes = call.caller.scope.run.replay.notes
+        is_main = not POOL_TASK.get() and (self._code.is_blocking or asyncio.current_task() is self._code.main)
+        return not is_main and notes.has_any(DIVERGED) and notes.get(DIVERGED, _refusal_key(call)) is not None
+
+
+def _is_step_or_question(call: Call) -> bool:
+    """Leave out the calls that have more than their order to go by: those in races and in frameworks' loops."""
+    scope = call.caller.scope
+    is_step = call.step is not None and call.once_per is None and is_of_program(scope, call.label)
+    is_question = call.label == ASK and call.own_id is None
+    return (is_step or is_question) and not (FRAMEWORK_LOOPS.get() or contestants_in(scope))
+
+
+def _may_refuse(call: Call) -> bool:
+    """A strict run refuses a new question or effect, unless that may be a cleanup."""
+    scope, replay = call.caller.scope, call.caller.scope.run.replay
+    is_new = not replay.origins.has_count(call.digest, scope.counts.lowest_free(call.digest))
+    matters = call.label == ASK or replay.is_effect(call)
+    return replay.divergence.is_strict and matters and is_new and call.caller.handling is None
+
+
+def _problem(call: Call, remedy: str) -> str:
+    run = call.caller.scope.run
+    check = " This run has been replayed, so check whether that has happened." if run.replay.is_replay else ""
+    return (
+        f"two parallel tasks or threads of workflow {run.workflow} make equal calls of {call.label}, and a replay "
+        f"could swap their results.{check} {remedy}"
+    )
+
+
+def _refusal_key(call: Call) -> str:
+    return digest_of(["refused as swappable", call.digest, call.given, call.caller.scope.run.replay.retries])

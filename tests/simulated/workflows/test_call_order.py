@@ -1,0 +1,179 @@
+"""Equal steps and questions of parallel tasks, which a replay could swap if chance decides their order."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+import tallystick
+from tests.simulated.workflows.harness import happened, has_status, note, simulated
+
+pytestmark = pytest.mark.slow
+
+SWAP = "could swap their results"
+PROGRAM = {}
+
+
+@tallystick.workflow(strict=True)
+async def strict(agent):
+    await PROGRAM["body"](agent)
+
+
+@tallystick.workflow
+async def lenient(agent):
+    await PROGRAM["body"](agent)
+
+
+class Account:
+    def __init__(self, name):
+        self.name = name
+
+    @tallystick.step
+    async def charge(self, *, effect_key):
+        happened.append(self.name)
+
+    @tallystick.step
+    async def balance(self):
+        happened.append(self.name)
+
+
+async def swap_warnings(client, workflow, body, status):
+    PROGRAM["body"] = body
+    async with client.worker(workflow):
+        await has_status(run := await client.agent("a").start(workflow, id="run"), status)
+    return [SWAP in each for each in (await run.info()).warnings]
+
+
+async def after(delay_s, call):
+    if delay_s:
+        await asyncio.sleep(delay_s)
+    await call()
+
+
+def in_own_task(call):
+    return lambda: asyncio.create_task(call())
+
+
+async def beside_task(ann, bob):
+    task = asyncio.create_task(after(2, bob))
+    await ann()
+    await task
+
+
+async def started_later(ann, bob):
+    task = asyncio.create_task(after(0, lambda: asyncio.gather(ann(), asyncio.sleep(5))))
+    await asyncio.sleep(1)
+    await asyncio.gather(task, bob())
+
+
+BY_CHANCE = {
+    "timers": lambda ann, bob: asyncio.gather(after(1, ann), after(2, bob)),
+    "one timer": lambda ann, bob: asyncio.gather(after(0, ann), after(2, bob)),
+    "inner tasks": lambda ann, bob: asyncio.gather(after(1, in_own_task(ann)), after(2, in_own_task(bob))),
+    "function and task": beside_task,
+    "started later": started_later,
+}
+
+
+@pytest.mark.parametrize("shape", BY_CHANCE)
+@simulated()
+async def test_a_strict_run_refuses_an_equal_effect_whose_turn_is_left_to_chance(cluster, client, shape):
+    def body(_agent):
+        return BY_CHANCE[shape](Account("ann").charge, Account("bob").charge)
+
+    assert (await swap_warnings(client, strict, body, "failed"), happened) == ([True], ["ann"])
+
+
+@pytest.mark.parametrize(("workflow", "method"), [(lenient, "charge"), (strict, "balance")])
+@simulated()
+async def test_other_runs_and_other_steps_get_a_warning(cluster, client, workflow, method):
+    def body(_agent):
+        return BY_CHANCE["timers"](*(getattr(Account(name), method) for name in ("ann", "bob")))
+
+    assert (await swap_warnings(client, workflow, body, "done"), happened) == ([True], ["ann", "bob"])
+
+
+@simulated()
+async def test_so_does_a_cleanup(cluster, client):
+    async def undo(name):
+        try:
+            raise ConnectionError  # noqa: TRY301
+        except ConnectionError:
+            await Account(name).charge()
+
+    def body(_agent):
+        return BY_CHANCE["timers"](lambda: undo("ann"), lambda: undo("bob"))
+
+    assert (await swap_warnings(client, strict, body, "done"), happened) == ([True], ["ann", "bob"])
+
+
+@simulated()
+async def test_a_run_that_becomes_strict_keeps_the_effects_that_it_has_made(cluster, client):
+    async def body(agent):
+        await BY_CHANCE["timers"](Account("ann").charge, Account("bob").charge)
+        await agent.receive()
+
+    assert await swap_warnings(client, lenient, body, "waiting") == [True]
+    async with client.worker(lenient, strict=True):
+        await client.agent("a").send("go")
+        await has_status(client.agent("a").get_run("run"), "done")
+    assert happened == ["ann", "bob"]
+
+
+async def one_after_the_other(agent, ann, bob):
+    await asyncio.gather(after(1, ann))
+    await asyncio.gather(after(1, bob))
+
+
+async def after_calls(agent, ann, bob):
+    async def later():
+        await agent.sleep(1)
+        await bob()
+
+    await asyncio.sleep(1)  # It delays both tasks alike.
+    await asyncio.gather(ann(), later())
+
+
+async def in_one_task(agent, ann, bob):
+    async def both():
+        await after(1, ann)
+        await after(1, bob)
+
+    await asyncio.gather(both(), asyncio.sleep(5))
+
+
+@pytest.mark.parametrize("shape", [one_after_the_other, after_calls, in_one_task])
+@simulated()
+async def test_equal_effects_in_a_fixed_order_are_made(cluster, client, shape):
+    def body(agent):
+        return shape(agent, Account("ann").charge, Account("bob").charge)
+
+    assert (await swap_warnings(client, strict, body, "done"), happened) == ([], ["ann", "bob"])
+
+
+@pytest.mark.parametrize("has_ids", [True, False])
+@simulated()
+async def test_equal_questions_need_ids(cluster, client, has_ids):
+    def body(agent):
+        return BY_CHANCE["timers"](*(lambda n=n: agent.ask("Pay?", id=n if has_ids else None) for n in ("ann", "bob")))
+
+    warnings = await swap_warnings(client, strict, body, "waiting" if has_ids else "failed")
+    assert warnings == [True] * (not has_ids)
+
+
+@pytest.mark.parametrize("wait", [lambda agent: agent.sleep(10), lambda agent: agent.ask("Pay?", timeout_s=10)])
+@simulated()
+async def test_a_replay_does_not_give_the_refused_task_the_outcome_of_its_rival(cluster, client, wait):
+    orders = [(2, 1), (1, 2)]
+
+    async def body(agent):
+        async def pay(name):
+            with suppress(TimeoutError):
+                await wait(agent)
+            await note(name)
+
+        ann_s, bob_s = orders.pop()
+        tasks = after(ann_s, lambda: pay("ann")), after(bob_s, lambda: pay("bob"))
+        raise ExceptionGroup("refused", [*filter(None, await asyncio.gather(*tasks, return_exceptions=True))])
+
+    assert (await swap_warnings(client, strict, body, "failed"), orders, happened) == ([True], [], [])
