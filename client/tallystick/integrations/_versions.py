@@ -36,6 +36,8 @@ def requires(extra: str, packages: Mapping[str, tuple[str, str]]) -> Iterator[No
     try:
         yield
     except (ImportError, AttributeError) as error:
+        if isinstance(error, ImportError) and (error.name or "").startswith("tallystick."):
+            raise  # Another version of the framework wouldn't help.
         raise ImportError(f"{message} ({error})") from error
 
 

@@ -104,8 +104,9 @@ def call_was_cancelled(label: str) -> None:
 def cleaned_up_while_waiting(label: str) -> None:
     """A `finally` block has run steps because `ask` raised `TimeoutError`."""
     warn_once(
-        f"{label} ran in a `finally` or `except` block although the run only waits for an answer. When the run "
-        "continues, that has already happened. Ask before the `try`, or wait for the answer without timeout_s"
+        f"{label} ran in a `finally` or `except` block after a wait for an answer had timed out. If the run is "
+        "continued or retried and then gets the answer, that has already happened. Ask before the `try`, or wait for "
+        "the answer without timeout_s"
     )
 
 

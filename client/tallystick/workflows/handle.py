@@ -276,7 +276,7 @@ class RunHandle(Generic[ResultT]):
                         f"their times and results. These calls fit, and the oldest is first: {', '.join(names)}"
                     )
                 elif verb in answers:
-                    advice = "name no call"
+                    advice = f"name no call, since this hold offers {verb!r} only without one"
                 else:
                     advice = "use 'repeat' or follow the hold's other advice, since no stored call fits 'keep'"
                 raise Invalid(f"to resolve run {self._id!r}, {advice}", metadata={"field": "call"})

@@ -218,7 +218,7 @@ def warn_of_skipped_cleanup(call: Call, cancelled: str) -> None:
     where = "the graph's nodes and tools" if _is_of_graph(call) else "that call"
     warning = (
         f"{cancelled} was cancelled while no worker was executing its call of {_shown(call)}, so cleanup "
-        f"inside {where} may not have run. Check what it has left, since that call isn't made again. Cleanup is "
-        "safest in the workflow itself"
+        f"inside {where} may not have run. Check what it has left, unless the workflow's own cleanup has made that "
+        "call again. Cleanup is safest in the workflow itself"
     )
     _warn(call, warning)

@@ -47,6 +47,9 @@ def show(connection: Connection, name: str, at: str | None, after: str | None) -
     a node with -e. A TIME selects what that node had at the time; write it in ISO 8601 (UTC by default) or as "10m
     ago". A named VERSION is the same on every node.
 
+    With --json, counters and boards have their stored form, such as one count for each writer. For the values that a
+    program reads, leave out --json, since the output is JSON either way.
+
     \b
     Example:
       tallystick context show plan --at "10m ago"
