@@ -385,7 +385,8 @@ import os, sys, tallystick
 from tallystick import ops
 
 folder, name, acknowledged, stop = sys.argv[1:]
-with tallystick.sync.connect(folder, timeout_s=60) as client, open(acknowledged, "a", buffering=1) as log:
+# The deadline outlasts a minute of kills, in which one program may miss each of the short-lived nodes.
+with tallystick.sync.connect(folder, timeout_s=120) as client, open(acknowledged, "a", buffering=1) as log:
     agent = client.agent(name)
     agent.append(ops.set("/name", name), idempotency_key=f"{name}-0")
     number = len(agent.read().state.get("done", []))

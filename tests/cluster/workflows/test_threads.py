@@ -415,9 +415,9 @@ def charging_twice(agent, is_parallel):
 
 
 def test_a_strict_run_refuses_equal_effects_only_on_parallel_threads(client):
-    client.agent("in-turn").run(charging_twice, False)
+    client.agent("in-turn").run(charging_twice, is_parallel=False)
     assert effects.count("charged") == 2
     effects.clear()
     with pytest.raises(tallystick.Invalid, match="could swap their results"):
-        client.agent("at-once").run(charging_twice, True)
+        client.agent("at-once").run(charging_twice, is_parallel=True)
     assert effects.count("charged") == 1
