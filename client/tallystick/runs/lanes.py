@@ -1,4 +1,4 @@
-"""Tell whether two calls of a workflow come in the same order in every execution.
+"""Find out whether two calls of a workflow come in the same order in every execution.
 
 Stored results return in their first order, which orders the calls of tasks that wait for nothing else. Threads have no
 such order, and neither have tasks that have also waited for something else, such as a timer.
@@ -57,7 +57,7 @@ def here() -> Moment | None:
 
 
 def may_swap(one: Moment, other: Moment) -> bool:
-    """Return whether chance has decided which of two moments came first."""
+    """Return whether two moments could come in the other order in another execution."""
     ways = [one], [other]  # Each leads up to the lane that both have in common.
     while ways[0][-1].lane is not ways[1][-1].lane:
         deeper = max(ways, key=lambda way: way[-1].lane.depth)

@@ -1,4 +1,4 @@
-"""Notice equal calls of parallel tasks or threads. Only their order tells them apart, so a replay could swap them."""
+"""Notice equal calls of parallel tasks or threads. They differ only in their order, which a replay may change."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _WITHOUT_KEY: Final = (RECEIVE, "agent.read", LIMIT)
 
 
 class CallOrder:
-    """Checks the calls that one execution makes outside steps."""
+    """Checks the calls of one execution."""
 
     def __init__(self, code: Code) -> None:
         self._code = code
@@ -45,7 +45,8 @@ class CallOrder:
     def check(self, call: Call) -> None:
         """Refuse a call, or warn of it, if an equal one has come first by chance."""
         if call.label in _COUNTED or call.is_exclusive:
-            self._check_counted(call)
+            if not call.caller.scope.inside:
+                self._check_counted(call)
         elif _is_step_or_question(call):
             self._check_step_or_question(call)
 
@@ -58,7 +59,7 @@ class CallOrder:
         if call.label == ASK:
             remedy = "Say in each question what it is about, or give each an `id`"
         else:
-            remedy = "Give each call an argument that tells it from the others, since `self` and closures don't count"
+            remedy = "Give each call different arguments, since `self` and closures don't count"
         if (is_swappable and _may_refuse(call)) or self._was_refused(call):
             raise self._refusal(call, remedy)
         if is_swappable:

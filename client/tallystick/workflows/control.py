@@ -13,6 +13,7 @@ from tallystick.errors import QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.identity import LIMIT, WAITS
+from tallystick.runs.lanes import LANE
 from tallystick.runs.previews import with_stored_path
 from tallystick.runs.retry import exit_as_error, mark_ordinary
 from tallystick.runs.scope import Scope
@@ -88,8 +89,7 @@ class WorkflowControl:
         main = self._code.main
         if self._cancellation.is_delivered and main is not None and asyncio.current_task() is main:
             main.uncancel()  # Otherwise `asyncio.timeout` in the cleanup would take its own cancel for this one.
-        if not call.caller.scope.inside:
-            self._order.check(call)
+        self._order.check(call)
         if not self._call_count and call.caller.scope.run.replay.has_blocks:
             from tallystick.runs.limits.permits import permits_of
 
@@ -232,6 +232,8 @@ class WorkflowControl:
     def _count_call(self, call: Call, change: int) -> None:
         self.direct_model_calls.check_captured(call.caller.scope)
         self._suspension.count_call(call.caller.scope, change)
+        if call.caller.scope.inside and (lane := LANE.get()):  # `Code` counts those outside steps.
+            lane.calls += change
 
     @asynccontextmanager
     async def calling(self, scope: Scope) -> AsyncGenerator[None]:

@@ -254,7 +254,7 @@ def workflow(
     run's `timeout` interrupts the async steps without changing the run's outcome. After ten minutes they are
     interrupted too, and the run gets a warning.
 
-    Equal steps or questions are told apart only by their order. If threads call them in parallel, or tasks that also
+    Equal steps or questions are known only by their order. If threads call them in parallel, or tasks that also
     wait for something other than the run's calls, a replay could swap their results, so the run gets a warning. In a
     strict run, the later call raises `Invalid` if it is a new question or effect, unless it is handling an error.
 

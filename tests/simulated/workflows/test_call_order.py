@@ -84,6 +84,21 @@ async def test_a_strict_run_refuses_an_equal_effect_whose_turn_is_left_to_chance
     assert (await swap_warnings(client, strict, body, "failed"), happened) == ([True], ["ann"])
 
 
+@pytest.mark.parametrize("delay_s", [0, 1])
+@simulated()
+async def test_the_same_holds_inside_a_step(cluster, client, delay_s):
+    async def bill(name):
+        await note(name.upper())
+        await after(delay_s, Account(name).charge)
+
+    @tallystick.step(attempts=1)
+    async def bill_all():
+        await asyncio.gather(bill("ann"), bill("bob"))
+
+    warnings = await swap_warnings(client, strict, lambda _agent: bill_all(), "failed" if delay_s else "done")
+    assert (warnings, len({"ann", "bob"}.intersection(happened))) == (([True], 1) if delay_s else ([], 2))
+
+
 @pytest.mark.parametrize(("workflow", "method"), [(lenient, "charge"), (strict, "balance")])
 @simulated()
 async def test_other_runs_and_other_steps_get_a_warning(cluster, client, workflow, method):
