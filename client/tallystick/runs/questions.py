@@ -105,7 +105,8 @@ class Question:
 
         LangChain asks about all such calls of one reply in one question. The policy below therefore hides a question
         that also has another tool, and someone else has to answer it. To get one question for each call, give
-        `HumanInTheLoopMiddleware` the option `interrupt_mode="per_call"`. To allow any mix of several tools, write
+        `HumanInTheLoopMiddleware` the option `interrupt_mode="per_call"`. Change that option only while no approval is
+        open, since it changes the interrupts. To allow any mix of several tools, write
         `question.tools is not None and question.tools <= {"mail", "change_address"}`.
 
         If the arguments in an approval of `run_graph` are too large to show, its value has only the names, and the

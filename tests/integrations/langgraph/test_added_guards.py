@@ -84,6 +84,7 @@ def test_a_call_does_not_skip_an_added_approval_unless_its_run_is_retried(old, i
         else:
             await answer_next(client, run := await client.agent("ann").start(chat, "Pay."), answer=True)
         await run.result(timeout_s=60)
+        assert ["without the approval" in each for each in (await run.info()).warnings] == [True] * is_retried
 
     after_deploy(old, [*old[:1], asking("mail", "pay")], then, is_nested=is_nested)
     assert len(world.bank) == 1

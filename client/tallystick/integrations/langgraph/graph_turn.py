@@ -152,6 +152,9 @@ async def run_graph(
     turn continues. None of this is noticed in a subagent that a tool invokes, whereas `wrap_tool_call` and
     `interrupt_mode="per_call"` cover every unfinished call.
 
+    If a node's step returns another result after a deploy, and the node then raises the same interrupt, the stored
+    answer counts and the run gets a warning. If that answer is a yes, a strict run fails first, and a retry continues.
+
     If a tool's default changes while its approval is open, the call still gets the earlier value. That takes an `edit`
     decision, which the model sees too. If `allowed_decisions` lacks `edit`, or the default changes after the
     middleware's node has finished, the call gets the new value. Either way, the run gets a warning. It fails if the
@@ -522,7 +525,7 @@ class _Turn:
                     scope.run.replay.notes.add(BEGUN, digest_of(each["key"]), {})
             if not (due := [each["key"] for each in asked if each["key"] in unused]):
                 break
-            await self._check_steps_before(due, tasks)
+            await self._check_steps_before([unused[key] for key in due], tasks)
         for id_, (_, raised) in self._raised.items():
             tasks.check_new_interrupt(id_, raised.value)
         state = await self._state()
@@ -532,14 +535,29 @@ class _Turn:
         await self._revise_text(state, given)
         return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked}
 
-    async def _check_steps_before(self, keys: list[str], tasks: GraphTasks) -> None:
+    async def _check_steps_before(self, answers: list[_Answer], tasks: GraphTasks) -> None:
         """Warn if the steps that a task has made on its way to an answered interrupt now have other results."""
         replay = self._scope.run.replay
-        for key in keys:
-            if (seq := self._asked_seqs[key]) < math.inf and (part := tasks.interrupted.get(key.partition(":")[0])):
-                results = replay.replaced_steps.count_results(part.scope)
-                with outside_runs():
-                    await replay.outdated.warn_of_other_steps(part.scope, results, seq)
+        for asked, answer in answers:
+            seq, part = self._asked_seqs[asked["key"]], tasks.interrupted.get(asked["key"].partition(":")[0])
+            if seq == math.inf or part is None:
+                continue
+            results = replay.replaced_steps.count_results(part.scope)
+            with outside_runs():
+                if self._execution.is_strict and _is_yes(asked, answer):
+                    await self._check_approved_steps(part.scope, seq)
+                await replay.outdated.warn_of_other_steps(part.scope, results, seq)
+
+    async def _check_approved_steps(self, task: Scope, asked_seq: float) -> None:
+        """Refuse a yes that was about another result. No call stands for an interrupt, so the run can't be held."""
+        for each in await task.run.replay.replaced_steps.find(task):
+            if each.surrounds(asked_seq) and not self._was_retried_after(["outdated yes", each.name]):
+                await self._flush()
+                raise Invalid(
+                    f"a changed call of {each.old.label} has returned another result since a person was asked about "
+                    "it in an interrupt. Deploy the earlier code before you retry the run, or their yes will count "
+                    "for the new result. If an interrupt shows the result, a change makes it ask again"
+                )
 
     def _resume(self, asked: _Asked, answer: object) -> tuple[str, object]:
         """Return the id of an interrupt that has just been raised again, and the value with which it continues."""
@@ -616,8 +634,7 @@ class _Turn:
 
     def _is_needed(self, asked: _Asked, answer: object) -> bool:
         """A task may continue without a yes, and without an answer that one of its steps has got."""
-        is_yes = answer == asked["schema"].get(YES_AND_NO, {}).get("yes", True)
-        return not (is_yes or self._scope.run.replay.notes.get(BEGUN, digest_of(asked["key"])))
+        return not (_is_yes(asked, answer) or self._scope.run.replay.notes.get(BEGUN, digest_of(asked["key"])))
 
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
         self._raised, self._origins, self._tasks = {}, {}, tasks
@@ -758,7 +775,13 @@ class _Turn:
                 await self._flush()
             raise Invalid(
                 f"an approval is now needed for {tools}, but this turn is past the node that asks for it. A retry "
-                f"continues without that approval. To be asked, check which effects have happened, and {SEND_AGAIN}"
+                "continues without that approval, unless a person has declined the call. To be asked, check which "
+                f"effects have happened, and {SEND_AGAIN}"
+            )
+        if tools:  # Whoever has retried the run may not have seen its error.
+            self._scope.run.replay.notes.warn(
+                f"a retry has continued with {tools} without the approval that is now needed. Check whether its "
+                "effect is wanted"
             )
         for node in sorted(skipped.nodes):
             warning = f"{node} was added after the model had asked for tools, so those calls skip it"
@@ -840,6 +863,10 @@ def _value_of_turn(turn: Callable[[], str]) -> LastValue[Any]:
             return super().from_checkpoint(checkpoint[turn()]) if is_own else OfTurn(self.typ, self.key)
 
     return OfTurn(object)
+
+
+def _is_yes(asked: _Asked, answer: object) -> bool:
+    return bool(answer == asked["schema"].get(YES_AND_NO, {}).get("yes", True))
 
 
 def _breakpoint_error() -> Invalid:
