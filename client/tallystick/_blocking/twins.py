@@ -3972,6 +3972,9 @@ class SyncRunHandle(Generic[ResultT]):
     def resolve(self, decision: Literal["keep", "repeat"], *, call: str | None = None, hold: str | None = None) -> None:
         """Let a held run continue. Its `RunInfo.detail` says which effect it would repeat with other arguments.
 
+        If parallel tasks call the same step, compare the arguments before you keep a call, which a worker with
+        `previews` shows. The run gets a warning if one task keeps a stored call and another then makes a new one.
+
         Neither decision withdraws text. If the new code has replaced a step that emits text, or renamed an agent, the
         run's output keeps both the earlier and the new text, so it may describe an effect that never happened.
 

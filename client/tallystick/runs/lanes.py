@@ -56,14 +56,26 @@ def here() -> Moment | None:
     return Moment(lane, next(_ticks), lane.waited) if (lane := LANE.get()) else None
 
 
+def are_parallel(one: Moment, other: Moment) -> bool:
+    """Return whether two moments belong to lanes that have run beside each other."""
+    return _parallel_ways(one, other) is not None
+
+
 def may_swap(one: Moment, other: Moment) -> bool:
     """Return whether two moments could come in the other order in another execution."""
-    ways = [one], [other]  # Each leads up to the lane that both have in common.
+    if (ways := _parallel_ways(one, other)) is None:
+        return False
+    (*first_branch, first), (*second_branch, second) = ways
+    return second.waited > first.tick or any(each.waited for each in (*first_branch, *second_branch))
+
+
+def _parallel_ways(one: Moment, other: Moment) -> list[list[Moment]] | None:
+    """Return the ways from both moments up to the lane that they share, if they overlap. The older one is first."""
+    ways = [[one], [other]]
     while ways[0][-1].lane is not ways[1][-1].lane:
         deeper = max(ways, key=lambda way: way[-1].lane.depth)
         if (start := deeper[-1].lane.start) is None:
-            return False
+            return None
         deeper.append(start)
-    (*first_branch, first), (*second_branch, second) = sorted(ways, key=lambda way: way[-1].tick)
-    overlaps = any(each.lane.ended > second.tick for each in first_branch)
-    return overlaps and (second.waited > first.tick or any(each.waited for each in (*first_branch, *second_branch)))
+    ways.sort(key=lambda way: way[-1].tick)
+    return ways if any(each.lane.ended > ways[1][-1].tick for each in ways[0][:-1]) else None

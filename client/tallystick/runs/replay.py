@@ -504,6 +504,7 @@ class Replay:
             await self._look_up(call)
             if self.control:
                 await self.control.admit(call)
+        self.divergence.warn_if_beside_keep(call)
         await self.outdated.check_effect(call)
         if not call.has_outcome:
             await self.lost_changes.check_effect(call)

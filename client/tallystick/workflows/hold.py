@@ -93,6 +93,8 @@ class Hold:
                 self._is_unanswered = True
             if self._answer and self._notes.get(HELD, _HAD_DECISION) is None:
                 self._notes.add(HELD, _HAD_DECISION, {})
+            if rival := self._unused_keeps().get(_kept_by(self._earlier, self._answer)):
+                self._notes.withdraw([rival])  # The question has said that this decision replaces that one.
             if (step := _changed_step(self._earlier)) and self._answer == f"keep {step.label}":
                 self._answer = ""
                 self._run.replay.replaced_steps.keep(step)
@@ -165,6 +167,15 @@ class Hold:
             self._notes.replace(HELD, digest_of(held["new"]), {**held, "answer": self._answer})
             await self._notes.write()
 
+    def _unused_keeps(self) -> dict[str, Note]:
+        """Return the saved decisions to keep a stored call, by the name of that call."""
+        saved = (each for each in self._notes.of_kind(HELD) if "answer" in each.value)
+        return {name: each for each in saved if (name := _kept_by(each, each.value["answer"]))}
+
+    def _is_promised(self, passed: Sequence[StoredCall]) -> bool:
+        """Return whether a `keep` for another call is still waiting to take one of these stored calls."""
+        return not self._unused_keeps().keys().isdisjoint(each.short_name for each in passed)
+
     async def _hold(self, call: Call, passed: Sequence[StoredCall], problem: str) -> None:
         knows_cancel = self._cancellation.is_wanted  # One that comes later wakes the run at once.
         try:
@@ -218,6 +229,11 @@ class Hold:
                 f"`{command} {shlex.join(['keep', '--call', step.label])}`. That step then gets its earlier result "
                 "back. In a loop, each stored item needs this decision"
             )
+        if self._is_promised(passed):
+            text += (
+                ". An earlier `keep` has promised a stored call to a parallel call. If that was right, choose `repeat` "
+                "for this one. If you keep the same stored call here, the other call is made instead"
+            )
         if self._stored.outputs and not self._cancellation.is_wanted:
             text += ". If a replaced step has emitted text, the run's output keeps both that and the new text"
         if call.caller.scope.inside:
@@ -261,6 +277,11 @@ class Hold:
             )
         if not any(each.can_be_kept for each in passed):
             return f"in its replay {problem}. {call.remedy}, or make the call with `{command} repeat`"
+        if all(each.name in self._run.replay.divergence.kept for each in passed):
+            return (
+                f"in its replay {problem}. An earlier `keep` has given the stored call to a parallel call, so this one "
+                f"is made after `{command} repeat`, or at the next replay. If that `keep` was wrong, cancel the run"
+            )
         if not can_keep and not call.label.startswith(CHILD):
             return (
                 f"in its replay {problem}. The stored call can't be kept, since its turn had another key and another "
@@ -291,12 +312,15 @@ class Hold:
         )
 
     def _needs_name(self, passed: Sequence[StoredCall]) -> bool:
-        """In a retry, the stored call may belong to other work, so a `keep` for many runs at once must not take it."""
+        """Return whether a stored call may belong to other work, so that a `keep` for many runs must not take it."""
         divergence = self._run.replay.divergence
-        return len(passed) > 1 or bool(divergence.lost_tasks) or any(map(divergence.follows_failure, passed))
+        is_doubtful = bool(divergence.lost_tasks) or any(map(divergence.follows_failure, passed))
+        return len(passed) > 1 or is_doubtful or self._is_promised(passed)
 
     async def _can_keep(self, call: Call, stored: StoredCall) -> bool:
         """An unfinished step passes on its effect key. A plain child has none, so it would repeat its effects."""
+        if stored.name in self._run.replay.divergence.kept:
+            return False  # A parallel call has taken it while the hold was waiting for the run's steps.
         if not stored.label.startswith(CHILD):
             return stored.can_be_kept and not stored.origin.is_of_other_turn(call.identity)
         found = await self._run.replay.log.find(stored.name)
@@ -323,6 +347,12 @@ class Hold:
         preview = (await self._log.agent.steps.get(stored.name)).preview if found else ""
         given = f", called with {preview}" if preview else ""
         return f"{stored.short_name}{begun}{given}, {outcome}"
+
+
+def _kept_by(hold: Note, answer: str) -> str:
+    """Return the name of the stored call that an answer keeps, or an empty string."""
+    verb, _, chosen = answer.partition(" ")
+    return (chosen or next(iter(hold.value["stored"]), "")) if verb == "keep" else ""
 
 
 def _changed_step(hold: Note) -> ChangedStep | None:

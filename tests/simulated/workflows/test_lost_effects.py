@@ -1,6 +1,7 @@
 """A run warns if an effect may have happened, or a cleanup has failed, and neither its result nor its error says so."""
 
 import asyncio
+import re
 from contextlib import suppress
 
 import pytest
@@ -361,3 +362,55 @@ async def test_a_decision_about_one_effect_does_not_allow_another(cluster, clien
         await cluster.sleep(50)
         assert "paid new" not in happened
         assert (await run.info()).is_held
+
+
+async def mail_ann_and_bob(agent):
+    async def mail(name):
+        await asyncio.sleep(PROGRAM[name])
+        await pays(f"{PROGRAM['prompt']} to {name}")
+
+    if PROGRAM["prompt"] == "old":
+        await mail("ann")
+    await agent.receive()
+    await asyncio.gather(mail("bob"), mail("ann"))
+
+
+async def held_at_bobs_mail(cluster, client, ann_s):
+    """Ann's mail has been sent, and a deploy has changed both texts."""
+    PROGRAM.update(body=mail_ann_and_bob, prompt="old", ann=0)
+    await has_status(run := await client.agent("a").start(program), "waiting")
+    PROGRAM.update(prompt="new", bob=0, ann=ann_s)
+    await client.agent("a").send("go")
+    await cluster.sleep(50)
+    await is_held(run)
+    return run
+
+
+@simulated()
+async def test_a_run_warns_if_keep_may_have_gone_to_the_wrong_task(cluster, client):
+    async with client.worker(program):
+        run = await held_at_bobs_mail(cluster, client, ann_s=100)
+        await run.resolve("keep")
+        await run.result(timeout_s=600)
+    assert happened == ["old to ann", "new to ann"]
+    assert sum("a parallel task now makes a new one" in each for each in (await run.info()).warnings) == 1
+
+
+@pytest.mark.parametrize("bob_s", [0, 100])
+@simulated()
+async def test_a_second_keep_of_the_same_call_needs_its_name_and_replaces_the_first(cluster, client, bob_s):
+    async with client.worker(program):
+        run = await held_at_bobs_mail(cluster, client, ann_s=0.1)
+        PROGRAM.update(bob=100, ann=0)
+        await run.resolve("keep")
+        await cluster.sleep(50)
+        held = await is_held(run)
+        with pytest.raises(tallystick.Invalid, match="name a stored call"):
+            await run.resolve("keep", hold=held.hold)
+        PROGRAM.update(bob=bob_s)
+        await run.resolve("keep", call=re.search(r"keep --call ([^`]+)`", held.detail)[1].strip("'"), hold=held.hold)
+        await cluster.sleep(50)
+        if (info := await run.info()).is_held:  # Bob's task came first, and has no decision any longer.
+            await run.resolve("repeat", hold=info.hold)
+        await run.result(timeout_s=600)
+    assert happened == ["old to ann", "new to bob"]

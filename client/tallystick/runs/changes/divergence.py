@@ -33,6 +33,7 @@ from tallystick.runs.identity import (
     function_in,
     stored_label,
 )
+from tallystick.runs.lanes import Moment, are_parallel, here
 from tallystick.runs.log import RunLog, returning
 from tallystick.runs.notes import BEGUN, DIVERGED, KEPT, PASSED, Note, Notes
 from tallystick.runs.retries.lost_tasks import LostTasks
@@ -143,6 +144,8 @@ class Divergence:
         self.kept: Final[dict[str, Note]] = {}
         self.mixed_up: Final[list[StoredCall]] = []
         self.interrupted: Final[dict[str, list[str]]] = {}
+        self._kept_at: dict[str, Moment] = {}
+        """By the label of a step, where a call of it last got a stored call through `keep`."""
         self._seen_seqs: WeakKeyDictionary[object, int] = WeakKeyDictionary()
 
     def take_kept_name(self, call: Call) -> None:
@@ -150,6 +153,21 @@ class Divergence:
         while kept := self._notes.get(KEPT, digest_of(call.name)):
             call.name = kept.value["stored"]
             self.kept[call.name], call.is_kept = kept, True
+            self._record_keep(call)
+
+    def _record_keep(self, call: Call) -> None:
+        if call.effect == STEP and not call.identified_by and (moment := here()):
+            self._kept_at[call.label] = moment
+
+    def warn_if_beside_keep(self, call: Call) -> None:
+        """Take a new effect. Nothing shows whether `keep` was meant for it, and not for the parallel call."""
+        kept_at = None if call.is_kept or self.has_noted(call) else self._kept_at.get(call.label)
+        if kept_at and (moment := here()) and are_parallel(kept_at, moment):
+            self._notes.warn(
+                f"`keep` has given a stored call of {call.label} to one task, and a parallel task now makes a new one. "
+                "Check that the stored call was for the same item as the kept one. If it wasn't, one effect has "
+                "happened twice and the other not at all"
+            )
 
     def ask_for(self, call: Call) -> None:
         """Record a call of `agent.step`, which its name identifies."""
@@ -405,6 +423,7 @@ class Divergence:
             # Workers of 0.3.0 don't read the note.
             await self._log.step(call.name, returning(found.result), repeats=True, cause=call.cause, may_defer=True)
         call.name, call.is_kept, self.asked_s = stored.name, True, asyncio.get_running_loop().time()
+        self._record_keep(call)
 
 
 def _retry_key(retries: int) -> str:
