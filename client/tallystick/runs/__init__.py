@@ -17,7 +17,7 @@ Read `replay.py` first: it has the path that every call takes. The other modules
     the decorator   step_decorator, step_function, step_types, state
     its values      json_conversion, shapes, losses, previews
     its attempts    retry, http_errors, step_clock
-    a run           lifecycle (begins and ends it), scope, current, threads, forks, lease, pause, tracing,
+    a run           lifecycle (begins and ends it), scope, current, threads, lanes, forks, lease, pause, tracing,
                     pitfalls, unsaved_turns and dry_runs (warnings)
     its calls       call, run (steps and recorded calls), once_per, child_runs, races/, limits/
     its questions   asking, questions, tool_questions

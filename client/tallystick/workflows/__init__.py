@@ -7,11 +7,13 @@ claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, 
     code.py            runs the function, and asks `tallystick._inspection` what its tasks do
     loop_hooks.py      learns of the tasks and threads that async code starts
     control.py         adds the parts below to the path of a call, which is in `runs/replay.py`
+    call_order.py      notices equal calls of parallel tasks, which a replay could swap
     waits.py           sleeps, and waits for messages, answers and other runs
     cut_waits.py       ends the waits and questions of a durable agent's turn that is cut off
     delays.py          waits for the next attempt at a step, or for a worker with newer code
     suspension.py      gives up the worker when the code only waits
     cancellation.py    delivers a cancel at the same place in every execution
+    failed_cleanups.py waits for cancelled tasks, and warns of the errors of their cleanups
     ending.py          lets the attempts in progress finish when the function has ended
     progress.py        knows how far a replay has to come before its cancel
     hold.py            holds a strict run whose replay has diverged
