@@ -335,7 +335,8 @@ class Divergence:
         """Describe a new effect, with all facts that help a person to judge whether it repeats a stored one."""
         difference, hint = _difference(call, passed[0])
         problem = f"it calls {call.label}{difference}, so that effect may happen twice{hint}"
-        if self.first_new not in ("", call.label) and not is_adapters_marker(self.first_new):
+        is_internal = is_adapters_marker(self.first_new) or self.first_new == "graph.run"
+        if self.first_new not in ("", call.label) and not is_internal:
             problem += f". Its first new call was {self.first_new}, whose new result all later calls and cleanups get"
         if all(each.origin.has_other_tool_input(call.tool_input) for each in passed):
             problem += ". The model has chosen other arguments than before, so this may be a different call"
