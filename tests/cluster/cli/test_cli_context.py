@@ -120,7 +120,8 @@ async def test_what_is_in_it_by_whom_and_as_it_was(three: Cluster) -> None:
     shell = Shell(three)
     async with three.connect(nodes=["a"], actor="ann") as client, client.context("past") as plan:
         await _fill(plan)
-        assert '"hello"' in await shell.good("show", "past")
+        cursor = (await plan.flush()).to_json()  # The majority that has the edits may lack this node.
+        assert '"hello"' in await shell.good("show", "past", "--after", cursor)
         assert await shell.json("show", "past") == {"tasks": {"t1": EVIL, "t2": {"by": "ann"}}, "notes": "hello"}
         saved = await shell.json("save", "past", "first", "--actor", "op")
         assert isinstance(saved, dict)
