@@ -53,8 +53,8 @@ class AbandonedThreads:
         if replay.is_effect(call) and call.caller.handling is None:
             replay.notes.warn(
                 f"a thread has called {call.label} after the wait for it was cancelled, since nothing can "
-                "stop a thread. Unless that call is its cleanup, check the effect, and call each step in an "
-                "asyncio.to_thread of its own"
+                "stop a thread. Unless that call is its cleanup, check the effect, and use a separate "
+                "asyncio.to_thread for each step"
             )
 
     @contextmanager

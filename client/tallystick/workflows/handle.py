@@ -279,7 +279,7 @@ class RunHandle(Generic[ResultT]):
                         f"their times and results. These calls fit, and the oldest is first: {', '.join(names)}"
                     )
                 elif verb in answers:
-                    advice = f"name no call, since this hold offers {verb!r} only without one"
+                    advice = f"leave out the call's name, since this hold offers only a plain {verb!r}"
                 else:
                     advice = "use 'repeat' or follow the hold's other advice, since no stored call fits 'keep'"
                 raise Invalid(f"to resolve run {self._id!r}, {advice}", metadata={"field": "call"})

@@ -154,7 +154,7 @@ class Hold:
         is_alone = sum(each.label == call.label for each in self._run.replay.divergence.checked) == 1
         is_only = is_alone and held.get("label", call.label) == call.label and not held["has_others"]
         is_meant = call.name == held["new"] or (is_only and list(choices) == held["stored"])
-        if not is_meant or (stored := choices.get(chosen or held["stored"][0])) is None:
+        if not is_meant or (stored := choices.get(_chosen_call(note, answer))) is None:
             return None
         if verb == "keep" and stored.origin.is_of_other_turn(call.identity):
             return None  # The code has changed since the decision.
@@ -349,10 +349,14 @@ class Hold:
         return f"{stored.short_name}{begun}{given}, {outcome}"
 
 
+def _chosen_call(hold: Note, answer: str) -> str:
+    """Return the name of the stored call that an answer is about. If it names none, that is the hold's first one."""
+    return answer.partition(" ")[2] or next(iter(hold.value["stored"]), "")
+
+
 def _kept_by(hold: Note, answer: str) -> str:
     """Return the name of the stored call that an answer keeps, or an empty string."""
-    verb, _, chosen = answer.partition(" ")
-    return (chosen or next(iter(hold.value["stored"]), "")) if verb == "keep" else ""
+    return _chosen_call(hold, answer) if answer.partition(" ")[0] == "keep" else ""
 
 
 def _changed_step(hold: Note) -> ChangedStep | None:

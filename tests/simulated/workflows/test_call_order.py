@@ -110,9 +110,12 @@ async def test_other_runs_and_other_steps_get_a_warning(cluster, client, workflo
 
 @simulated()
 async def test_so_does_a_cleanup(cluster, client):
+    def connect():
+        raise ConnectionError
+
     async def undo(name):
         try:
-            raise ConnectionError  # noqa: TRY301
+            connect()
         except ConnectionError:
             await Account(name).charge()
 

@@ -153,7 +153,8 @@ async def run_graph(
     `interrupt_mode="per_call"` cover every unfinished call.
 
     If a node's step returns another result after a deploy, and the node then raises the same interrupt, the stored
-    answer counts and the run gets a warning. If that answer is a yes, a strict run fails first, and a retry continues.
+    answer counts and the run gets a warning. A strict run fails instead if that answer is a yes. If you then retry it
+    with the new code, the yes counts for the new result.
 
     If a tool's default changes while its approval is open, the call still gets the earlier value. That takes an `edit`
     decision, which the model sees too. If `allowed_decisions` lacks `edit`, or the default changes after the
@@ -556,7 +557,7 @@ class _Turn:
                 raise Invalid(
                     f"a changed call of {each.old.label} has returned another result since a person was asked about "
                     "it in an interrupt. Deploy the earlier code before you retry the run, or their yes will count "
-                    "for the new result. If an interrupt shows the result, a change makes it ask again"
+                    "for the new result. Put the result into the interrupt's value, so that they are asked again"
                 )
 
     def _resume(self, asked: _Asked, answer: object) -> tuple[str, object]:
