@@ -291,4 +291,6 @@ class StoredCalls:
 
 
 def _left(scope: Scope, calls: Iterable[StoredCall]) -> list[StoredCall]:
-    return [each for each in calls if each.is_unasked(scope)]
+    # A call stays listed under a step even if it gets another origin, as when the stored one is read after its replay.
+    own = (each for each in calls if not scope.inside or scope.id in each.origin.outer_ids)
+    return [each for each in own if each.is_unasked(scope)]
