@@ -282,6 +282,8 @@ class Hold:
                 f"in its replay {problem}. An earlier `keep` has given the stored call to a parallel call, so this one "
                 f"is made after `{command} repeat`, or at the next replay. If that `keep` was wrong, cancel the run"
             )
+        if not can_keep and self._run.replay.divergence.lost_tasks:
+            return f"in its retry {problem}. Make the call with `{command} repeat`"
         if not can_keep and not call.label.startswith(CHILD):
             return (
                 f"in its replay {problem}. The stored call can't be kept, since its turn had another key and another "

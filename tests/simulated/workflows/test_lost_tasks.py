@@ -20,9 +20,9 @@ async def counted(task):
     return task
 
 
-async def bot(task, key=None):
+async def bot(task, key=None, label="model/bot"):
     with open_loop("bot", key, task=asyncio.current_task(), prompt=task) as loop:
-        return await loop.call("model/bot", 1, lambda: asyncio.sleep(0, task), ONE_ATTEMPT)
+        return await loop.call(label, 1, lambda: asyncio.sleep(0, task), ONE_ATTEMPT, is_tool=label == "tool/pay")
 
 
 BY_ORDER = {
@@ -35,6 +35,7 @@ EQUAL = {"fee": lambda agent, task: pay(1, "fee"), "id": lambda agent, task: age
 BY_TASK = {
     "argument": lambda agent, task: think(task),
     "key": lambda agent, task: bot(task, key=task),
+    "tool": lambda agent, task: bot(task, task, "tool/pay"),
     "question with id": lambda agent, task: agent.ask("Title?", as_type=str, id=task),
 }
 
@@ -43,9 +44,12 @@ async def pays_unless_asked(agent, task):
     return await (agent.ask("Title?", as_type=str) if task == "a" else pay(1, task))
 
 
-WORK = (
-    BY_ORDER | EQUAL | BY_TASK | {"effect": lambda agent, task: pay(1, task), "question or effect": pays_unless_asked}
-)
+EFFECTS = {
+    "effect": lambda agent, task: pay(1, task),
+    "tool with another key": lambda agent, task: bot(task, f"about {task}", "tool/pay"),
+    "question or effect": pays_unless_asked,
+}
+WORK = BY_ORDER | EQUAL | BY_TASK | EFFECTS
 
 
 @tallystick.workflow(strict=True)
@@ -112,6 +116,14 @@ async def test_the_hold_before_the_next_tasks_effect_advises_to_make_it(cluster,
         assert f"{run.id} repeat`" in (await is_held(run)).detail
         with pytest.raises(tallystick.Invalid, match="name a stored call"):
             await run.resolve("keep")
+        await run.resolve("repeat")
+        assert await run.result(timeout_s=300) == "b"
+
+
+@simulated(contexts=True)
+async def test_the_hold_before_a_turn_that_may_be_the_next_tasks_does_not_speak_of_a_deploy(cluster, client):
+    async with retried(client, "tool with another key") as run:
+        assert "deploy" not in (await is_held(run)).detail.lower()
         await run.resolve("repeat")
         assert await run.result(timeout_s=300) == "b"
 

@@ -4,7 +4,7 @@ A stored call is a candidate if all of this holds:
 
 1. The code hasn't asked for it, or has given its result to another call (`mix_ups.py`).
 2. It is of the same kind as the new call, or of a step that the program no longer defines in that way.
-3. It is open: no other call has replaced it, and `done()` can't have skipped it.
+3. It is open: no other call has replaced it, `done()` can't have skipped it, and it isn't that of a lost task.
 4. It may have happened.
 """
 
@@ -36,6 +36,7 @@ from tallystick.runs.identity import (
 )
 from tallystick.runs.log import RunLog
 from tallystick.runs.notes import CHILD_BEGUN, DIVERGED, KEPT, PASSED, Notes
+from tallystick.runs.retries.lost_tasks import LostTasks
 from tallystick.runs.scope import Caller, Scope
 from tallystick.runs.step_function import EFFECTS
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
@@ -59,8 +60,11 @@ _WRITES: Final = frozenset(
 class Candidates:
     """Searches the stored calls of one execution."""
 
-    def __init__(self, stored: StoredCalls, origins: Origins, mix_ups: MixUps, notes: Notes, log: RunLog) -> None:
+    def __init__(
+        self, stored: StoredCalls, origins: Origins, mix_ups: MixUps, lost_tasks: LostTasks, notes: Notes, log: RunLog
+    ) -> None:
         self._stored, self._origins, self._mix_ups, self._notes, self._log = stored, origins, mix_ups, notes, log
+        self._lost_tasks = lost_tasks
         self._may_have_happened: dict[StoredCall, bool] = {}
         self._alike: dict[tuple[str, str, int], deque[StoredCall]] = {}
         self._searching = asyncio.Lock()
@@ -177,9 +181,9 @@ class Candidates:
         return deque([each for each in calls if self._is_open(each, call) and await self.may_have_happened(each)])
 
     def _is_open(self, stored: StoredCall, call: Call | None = None) -> bool:
-        """Return False for a stored call that nobody need ask for: it was replaced, or `done()` may have skipped it."""
+        """Return False for a stored call that nobody need ask for."""
         is_replaced = self._notes.get(DIVERGED, stored.id) or self._notes.get(KEPT, stored.id)
-        if call is None and self.was_passed_by_repeat(stored):
+        if self._lost_tasks.includes(stored) or (call is None and self.was_passed_by_repeat(stored)):
             return False
         if is_replaced or not stored.origin.is_skippable:
             return not is_replaced

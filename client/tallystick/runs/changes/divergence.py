@@ -140,7 +140,7 @@ class Divergence:
         self.is_strict = False
         self.lost_tasks: Final = LostTasks(stored, notes)
         self.mix_ups: Final = MixUps(stored, origins)
-        self.candidates: Final = Candidates(stored, origins, self.mix_ups, notes, log)
+        self.candidates: Final = Candidates(stored, origins, self.mix_ups, self.lost_tasks, notes, log)
         self.kept: Final[dict[str, Note]] = {}
         self.mixed_up: Final[list[StoredCall]] = []
         self.interrupted: Final[dict[str, list[str]]] = {}

@@ -15,9 +15,12 @@ from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.identity import IN_LOOP
 from tallystick.runs.notes import CLAIM, Notes
-from tallystick.runs.stored_calls import StoredCalls
+from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
 CLAIM_LABEL: Final = "agent.claim"
+
+_TURNS: Final = 100
+"""A stored call has only a digest of its turn's key and count, so this many turns of a lost task are recognized."""
 
 
 class _Loss(NamedTuple):
@@ -35,6 +38,8 @@ class LostTasks:
         self._stored, self._notes = stored, notes
         self._losses: list[_Loss] = []
         self._last_claim_seq = 0.0
+        self._turns: dict[str, _Loss] = {}
+        """By their identities, the turns of frameworks' agents that have a lost task as their key."""
 
     def __bool__(self) -> bool:
         return bool(self._losses)
@@ -42,7 +47,13 @@ class LostTasks:
     def add(self, task: str, claim: str) -> None:
         """Record that the run has lost the task of a claim."""
         note = self._notes.get(CLAIM, key := digest_of([claim, "lost"])) or self._notes.add(CLAIM, key, {})
-        self._losses.append(_Loss(task, self._claim_seqs.get(claim, math.inf), note.seq or math.inf))
+        self._losses.append(loss := _Loss(task, self._claim_seqs.get(claim, math.inf), note.seq or math.inf))
+        self._turns.update((digest_of([task, count]), loss) for count in range(_TURNS))
+
+    def includes(self, stored: StoredCall) -> bool:
+        """Return whether a call belongs to a turn that was made under a lost claim, with its task as the key."""
+        loss = self._turns.get(stored.origin.identity.partition("/")[0])
+        return loss is not None and loss.claimed_seq < stored.seq < loss.lost_seq
 
     def record_claim(self, claim: str) -> None:
         """Record that the code has got past a claim, so that its further calls can't be older than that one."""
