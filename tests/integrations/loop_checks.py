@@ -12,6 +12,7 @@ import tallystick
 from tallystick._model.digests import digest_of
 from tallystick.runs.identity import STEP_LABELS
 from tallystick.runs.questions import Questions
+from tallystick.workflows import cancellation
 from tallystick.workflows.waits import Waits
 from tests.integrations.durable_scenario import pay as pay_now
 from tests.integrations.durable_scenario import shown_output, simulate, world
@@ -96,7 +97,10 @@ async def check_blocking_tool(endpoints, namespace, call, ending):
         run = await client.agent("ann").start(asking)
         await until(lambda: anext(client.questions(), None))
         if ending != "cancel at once":
-            await has_status(run, "waiting")
+            with patch.object(cancellation.logger, "warning") as warning:
+                await has_status(run, "waiting")
+                await until(lambda: left, "the suspension has unwound the thread")
+            warning.assert_not_called()
         if ending == "answer":
             await client.answer((await anext(client.questions())).id, value=False)
             await run.result(timeout_s=60)

@@ -251,7 +251,9 @@ class Cancellation:
     def _leave_jobs(self, name: str, *, is_meant: bool = False) -> None:
         self._jobs_left.set_result(None)
         self._jobs_left = self._loop.create_future()
-        if self._jobs.pop(name) and not is_meant:
+        # Unless a run is handed back, it is suspended only when its threads wait too, and those then unwind.
+        only_waited = self._suspension.suspending is not None and not self._suspension.is_handed_back
+        if self._jobs.pop(name) and not (is_meant or only_waited):
             logger.warning("run %s no longer waits for a thread that step %s has started", self._stored.id, name)
 
     async def wait_for_threads(self, *, is_cleanup: bool = False, since_s: float = 0) -> None:
