@@ -669,7 +669,7 @@ class DurableScenario:
         assert [each async for each in client.questions()] == []
 
 
-def simulate(scenario, *args):
+def simulate(scenario, *args, within_s=300):
     """Return the result of `scenario(cluster, client, *args)` in a new world."""
 
     async def with_client(cluster):
@@ -678,7 +678,7 @@ def simulate(scenario, *args):
 
     vars(world).update(vars(World()))
     with SimCluster(nodes=1, seed=2) as cluster:
-        return cluster.run(with_client, within_s=300)
+        return cluster.run(with_client, within_s=within_s)
 
 
 async def shown_output(run):

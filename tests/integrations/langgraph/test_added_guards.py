@@ -9,10 +9,12 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
 import tallystick
+from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import simulate, world
-from tests.integrations.langgraph.test_run_graph import Model, answer_next, chat, deploy
+from tests.integrations.langgraph.test_run_graph import Model, answer_next, chat, deploy, deployed
 from tests.integrations.langgraph.test_run_graph_deploys import pay
 from tests.simulated.workflows.harness import has_status, killed_afterwards
+from tests.simulated.workflows.test_deploys import is_held
 
 agents, middleware = map(pytest.importorskip, ["langchain.agents", "langchain.agents.middleware"])
 pytestmark = pytest.mark.slow
@@ -42,7 +44,12 @@ async def hog(agent):
         await agent.receive()
 
 
-def after_deploy(old, new, then, *, is_nested=False, answers=()):
+@tallystick.workflow
+async def lenient_chat(agent, text):
+    await run_graph(agent, deployed.graph, {"messages": [("user", text)]}, **deployed.options)
+
+
+def after_deploy(old, new, then, *, is_nested=False, answers=(), workflow=chat):
     """Change the middleware while `pay` waits for a permit. `then` gets the client, the run and its check."""
 
     def deploy_with(hooks):
@@ -53,17 +60,17 @@ def after_deploy(old, new, then, *, is_nested=False, answers=()):
 
     async def scenario(_cluster, client):
         deploy_with(old)
-        async with client.worker(chat, hog):
+        async with client.worker(workflow, hog):
             await has_status(await client.agent("bob").start(hog), "waiting")
-            run = await client.agent("ann").start(chat, "Pay.")
+            run = await client.agent("ann").start(workflow, "Pay.")
             for each in answers:
                 await answer_next(client, run, each)
             with pytest.raises(TimeoutError):
                 await run.result(timeout_s=15)
             assert "permit" in (await run.info()).detail
         deploy_with(new)
-        (check,) = [each for each in await client.check_runs(chat, hog) if each.id == run.id]
-        async with client.worker(chat, hog):
+        (check,) = [each for each in await client.check_runs(workflow, hog) if each.id == run.id]
+        async with client.worker(workflow, hog):
             await client.agent("bob").send("Stop.")
             await then(client, run, check)
 
@@ -82,11 +89,32 @@ def test_a_call_does_not_skip_an_added_approval_unless_its_run_is_retried(old, i
         if is_retried:
             await run.retry()
         else:
-            await answer_next(client, run := await client.agent("ann").start(chat, "Pay."), answer=True)
+            await answer_next(client, run := await client.agent("ann").start(lenient_chat, "Pay."), answer=True)
         await run.result(timeout_s=60)
         assert ["without the approval" in each for each in (await run.info()).warnings] == [True] * is_retried
 
-    after_deploy(old, [*old[:1], asking("mail", "pay")], then, is_nested=is_nested)
+    after_deploy(old, [*old[:1], asking("mail", "pay")], then, is_nested=is_nested, workflow=lenient_chat)
+    assert len(world.bank) == 1
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_strict_run_is_held_before_it_skips_an_added_approval(is_cancelled):
+    async def then(client, run, check):
+        assert "needed for tool/pay" in (await is_held(run)).detail
+        assert "needed for tool/pay" in check.problem
+        with pytest.raises(tallystick.Conflict):
+            await run.retry()
+        assert not world.bank
+        if is_cancelled:
+            await run.cancel()
+            await has_status(run, "cancelled")
+            await answer_next(client, run := await client.agent("ann").start(chat, "Pay."), answer=True)
+        else:
+            await run.resolve("repeat")
+        await run.result(timeout_s=60)
+        assert (await run.info()).warnings == ()
+
+    after_deploy([], [asking("pay")], then)
     assert len(world.bank) == 1
 
 

@@ -63,7 +63,7 @@ def test_a_node_warns_if_its_next_attempt_skips_its_effect(skips):
 
 @pytest.mark.parametrize(
     ("changed", "question", "answer", "warns"),
-    [("new", "Send it?", "fine", True), ("old", "Send it?", True, False), ("new", "Send {}?", True, False)],
+    [("new", "Send it?", False, True), ("old", "Send it?", True, False), ("new", "Send {}?", True, False)],
 )
 def test_a_run_warns_if_the_answer_to_an_interrupt_was_about_another_draft(changed, question, answer, warns):
     async def reviews():
@@ -560,29 +560,3 @@ def test_a_changed_step_that_gives_a_stored_turn_another_input_holds_the_run():
             assert await run.result(timeout_s=60) == {"log": ["old", "yes"]}
 
     simulate(scenario)
-
-
-@pytest.mark.parametrize("is_rolled_back", [True, False])
-def test_a_strict_run_fails_before_it_uses_a_yes_to_another_draft(is_rolled_back):
-    async def reviews():
-        draft = await think(code.prompt)
-        if interrupt("Send it?"):
-            sent.append(draft)
-
-    async def scenario(_cluster, client):
-        async with client.worker(job):
-            await has_status(run := await client.agent("ann").start(job), "waiting")
-            code.prompt = "new"
-            await answer_next(client, run, answer=True)
-            with pytest.raises(tallystick.Invalid, match="their yes will count for the new result"):
-                await run.result(timeout_s=60)
-            assert sent == []
-            code.prompt = "old" if is_rolled_back else "new"
-            await run.retry()
-            await run.result(timeout_s=60)
-            assert len((await run.info()).warnings) == (not is_rolled_back)
-
-    sent, code.prompt = [], "old"
-    deploy(sequence(reviews))
-    simulate(scenario)
-    assert sent == [code.prompt]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
@@ -17,10 +17,20 @@ from langgraph.graph import START, StateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
 
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick._rpc.calls import REFUSE_WRITE
+from tallystick.errors import Invalid
 from tallystick.integrations._loops.missed_answers import lost_answer_error
 from tallystick.integrations.langgraph.graph_checks import AFTER_MODEL, checks_text
-from tallystick.integrations.langgraph.graph_shape import Shape, due_nodes, guards_before, shape_of
+from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, Shape, due_nodes, guards_before, shape_of
 from tallystick.integrations.langgraph.interrupts import is_asked_per_call, tools_in
+from tallystick.runs.call import Call
+from tallystick.runs.identity import call_name
+from tallystick.runs.notes import BEGUN
+from tallystick.runs.scope import Scope
+from tallystick.runs.stored_calls import StoredCall
+from tallystick.workflows.execution import Execution
 
 _NODE: Final = "HumanInTheLoopMiddleware.after_model"
 
@@ -79,6 +89,14 @@ class SkippedGuards:
                         needed = await _tools_to_approve(self._root, graph, seen, self._config, self._context)
                         self.unapproved.update((needed & calls) - asked)
 
+    async def report(self, scope: Scope, checkpoint_id: str) -> None:
+        """Stop tool calls that are past an added approval. Other middleware may only log, so it gets a warning."""
+        if tools := ", ".join(f"tool/{name}" for name in sorted(self.unapproved)):
+            await _stop_unapproved(scope, checkpoint_id, tools)
+        for node in sorted(self.nodes):
+            warning = f"{node} was added after the model had asked for tools, so those calls skip it"
+            scope.run.replay.notes.warn(warning, digest_of(["skipped", node]))
+
     async def _asked_at(self, state: StateSnapshot) -> Counter[str]:
         """Count the stored requests for each tool. The newest snapshot leaves out those that have been answered."""
         found = await self._saver.aget_tuple(state.config)
@@ -94,6 +112,40 @@ class SkippedGuards:
             if not any(task.name.endswith(AFTER_MODEL) for task in state.tasks):
                 return None
         return state
+
+
+def was_retried_after(scope: Scope, refusal: JSON) -> bool:
+    """Note a refusal, and return whether the run has been retried since it first occurred."""
+    replay, key = scope.run.replay, digest_of(refusal)
+    note = replay.notes.get(BEGUN, key) or replay.notes.add(BEGUN, key, {"retries": replay.retries})
+    return bool(note.value["retries"] != replay.retries)
+
+
+async def _stop_unapproved(scope: Scope, checkpoint_id: str, tools: str) -> None:
+    """Hold a strict run, and fail any other, until a person lets these tools continue without their approval."""
+    notes, divergence = scope.run.replay.notes, scope.run.replay.divergence
+    problem = f"an approval is now needed for {tools}, but this turn is past the node that asks for it"
+    if notes.get(BEGUN, key := digest_of(["waived", checkpoint_id, tools])):
+        return
+    call = Call(scope.caller(), tools, "", call_name(scope.run.name, "approval", key, 1), key=key)
+    call.remedy = "Cancel the run and send its input again to get that question"
+    with cast("Execution", scope.run.execution).suspension.calling(scope):
+        passed = [StoredCall(call.name, key, can_be_kept=False)]
+        if divergence.decide and (decision := await divergence.decide(call, passed, problem)):
+            notes.replace(BEGUN, key, {}, [decision.hold])
+            await notes.write()
+            return
+    if not was_retried_after(scope, ["unapproved", checkpoint_id, tools]):
+        if not REFUSE_WRITE.get():
+            await notes.write()
+        raise Invalid(
+            f"{problem}. A retry continues without that approval, unless a person has declined the call. To be asked, "
+            f"check which effects have happened, and {SEND_AGAIN}"
+        )
+    notes.warn(  # Whoever has retried the run may not have seen its error.
+        f"a retry has continued with {tools} without the approval that is now needed. Check whether its effect is "
+        "wanted"
+    )
 
 
 async def _tools_to_approve(

@@ -45,7 +45,7 @@ from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions, Pri
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest, prompt_digest
-from tallystick.integrations.langgraph.graph_approvals import SkippedGuards, check_approvals
+from tallystick.integrations.langgraph.graph_approvals import SkippedGuards, check_approvals, was_retried_after
 from tallystick.integrations.langgraph.graph_checks import (
     checks_text,
     is_in_guardrail,
@@ -78,6 +78,7 @@ from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, part
 from tallystick.integrations.langgraph.unfinished_turns import FINISHED, with_tool_results
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
+from tallystick.runs.identity import ASK
 from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
@@ -146,15 +147,16 @@ async def run_graph(
     `ValueError`. It gets another attempt only if `retry_on` in `model_calls` says so.
 
     A deploy may add `after_model` middleware when a turn's tool calls are already past that point. If
-    `HumanInTheLoopMiddleware` would now ask about one of them, the run fails, and a retry makes the call without an
-    approval. To find that out, a continued turn may call the middleware's `when` and `description` functions again.
+    `HumanInTheLoopMiddleware` would now ask about one of them, a strict run is held. Any other run fails, and a retry
+    makes the call without an approval. To find that out, a continued turn may call the middleware's `when` and
+    `description` functions again.
     Other added middleware gives the run a warning, and so does a node that you add directly before the one at which a
     turn continues. None of this is noticed in a subagent that a tool invokes, whereas `wrap_tool_call` and
     `interrupt_mode="per_call"` cover every unfinished call.
 
     If a node's step returns another result after a deploy, and the node then raises the same interrupt, the stored
-    answer counts and the run gets a warning. A strict run fails instead if that answer is a yes. If you then retry it
-    with the new code, the yes counts for the new result.
+    answer counts and the run gets a warning. A strict run is held instead, unless that answer is a no. With `repeat`,
+    the person is then asked again.
 
     If a tool's default changes while its approval is open, the call still gets the earlier value. That takes an `edit`
     decision, which the model sees too. If `allowed_decisions` lacks `edit`, or the default changes after the
@@ -283,8 +285,8 @@ class _Turn:
         self._checkpoints = 0
         self._thread_id = self._start = self._owner = ""
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
-        self._asked_seqs: dict[str, float] = {}
-        """By its key, where an earlier execution has stored an interrupt; infinite for one of this execution."""
+        self._questions: dict[str, tuple[str, int]] = {}
+        """By an interrupt's key, the step that asks it, and where an earlier execution has stored it, or else 0."""
         self._declined: set[str] = set()
         """The ids of the interrupts at which a person has said no, or has changed a tool call."""
         self._origins: dict[str, tuple[str, int]] = {}
@@ -328,7 +330,7 @@ class _Turn:
         if REFUSE_WRITE.get():  # `check_runs` enters no step, so it wouldn't get to this check.
             calling, if_over = self._execution.suspension.calling(self._scope), suppress(Conflict)
             with calling, self._scope.order.looking(), outside_runs(), if_over:
-                if await self._has_begun():
+                if await self._has_begun(self._scope):
                     config = merge_configs(self._graph.config, self._config, self._at())
                     await check_approvals(self._graph, self._stored_shape, config, self._context)
         request = digest_of([cast("list[JSON]", self._loop.id)[1], self._loop.input_digest])
@@ -356,8 +358,10 @@ class _Turn:
             self._scope.run.replay.divergence.interrupted[self._name] = [each["task"] for each in asked]
             if not asked:
                 break
-            seq = self._scope.run.replay.newest_outcomes.of_labels(self._scope, ["graph.run"]) or math.inf
-            self._asked_seqs.update((each["key"], seq) for each in asked)
+            seq = self._scope.run.replay.newest_outcomes.of_labels(self._scope, ["graph.run"])
+            for at, each in enumerate(asked):
+                name = first_call_name("graph.interrupt", [number, at], *self._home)
+                self._questions[each["key"]] = name, 0 if seq == math.inf else int(seq)
             places = {each["key"].rpartition(":")[0]: each["task"] for each in asked}
             times.update(places.keys())
             if any(times[place] > _TIMES_ASKED for place in places):
@@ -492,7 +496,7 @@ class _Turn:
             else:
                 unused = {each[0]["key"]: each for of_task in answers.values() for each in of_task}
             value: Any = Command(resume=dict(self._resume(*unused.pop(key)) for key in due)) if due else None
-            if not await self._has_begun():
+            if not await self._has_begun(scope):
                 value = await with_tool_results(self._graph, self._saver, self._state, self._start, given)
             tasks = GraphTasks(
                 scope,
@@ -524,9 +528,10 @@ class _Turn:
             for each in asked:
                 if each["is_in_step"] and each["key"] in unused:
                     scope.run.replay.notes.add(BEGUN, digest_of(each["key"]), {})
+                if each["key"] in unused and await self._is_outdated(*unused[each["key"]], tasks):
+                    del unused[each["key"]]
             if not (due := [each["key"] for each in asked if each["key"] in unused]):
                 break
-            await self._check_steps_before([unused[key] for key in due], tasks)
         for id_, (_, raised) in self._raised.items():
             tasks.check_new_interrupt(id_, raised.value)
         state = await self._state()
@@ -536,29 +541,19 @@ class _Turn:
         await self._revise_text(state, given)
         return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked}
 
-    async def _check_steps_before(self, answers: list[_Answer], tasks: GraphTasks) -> None:
-        """Warn if the steps that a task has made on its way to an answered interrupt now have other results."""
+    async def _is_outdated(self, asked: _Asked, answer: object, tasks: GraphTasks) -> bool:
+        """Hold the run or warn if a task's steps before an interrupt have changed. Return True to ask it again."""
+        name, asked_seq = self._questions[asked["key"]]
+        if not (asked_seq and (task := tasks.interrupted.get(asked["key"].partition(":")[0]))):
+            return False
         replay = self._scope.run.replay
-        for asked, answer in answers:
-            seq, part = self._asked_seqs[asked["key"]], tasks.interrupted.get(asked["key"].partition(":")[0])
-            if seq == math.inf or part is None:
-                continue
-            results = replay.replaced_steps.count_results(part.scope)
-            with outside_runs():
-                if self._execution.is_strict and _is_yes(asked, answer):
-                    await self._check_approved_steps(part.scope, seq)
-                await replay.outdated.warn_of_other_steps(part.scope, results, seq)
-
-    async def _check_approved_steps(self, task: Scope, asked_seq: float) -> None:
-        """Refuse a yes that was about another result. No call stands for an interrupt, so the run can't be held."""
-        for each in await task.run.replay.replaced_steps.find(task):
-            if each.surrounds(asked_seq) and not self._was_retried_after(["outdated yes", each.name]):
-                await self._flush()
-                raise Invalid(
-                    f"a changed call of {each.old.label} has returned another result since a person was asked about "
-                    "it in an interrupt. Deploy the earlier code before you retry the run, or their yes will count "
-                    "for the new result. Put the result into the interrupt's value, so that they are asked again"
-                )
+        results = replay.replaced_steps.count_results(task.scope)
+        if answer is not False:
+            question = Call(task.scope.caller(), ASK, "", name, key=digest_of(name), asked_seq=asked_seq)
+            return await replay.outdated.is_answer_outdated(question, results)
+        with outside_runs():
+            await replay.outdated.warn_of_other_steps(task.scope, results, asked_seq)
+        return False
 
     def _resume(self, asked: _Asked, answer: object) -> tuple[str, object]:
         """Return the id of an interrupt that has just been raised again, and the value with which it continues."""
@@ -625,7 +620,7 @@ class _Turn:
                 raise lost_answer_error(f"tool/{min(dropped)}")
             # A new edge changes only the id, with which a key begins.
             if not any(other["key"].endswith(each["key"].partition(":")[2]) for other, _ in earlier):
-                is_refused |= not self._was_retried_after(["replaced", old["key"]])
+                is_refused |= not was_retried_after(self._scope, ["replaced", old["key"]])
         if is_refused:
             await self._flush()
             raise Invalid(
@@ -751,7 +746,7 @@ class _Turn:
             await self._scope.run.replay.notes.write()
         await self._execution.control.output.flush_all()
 
-    async def _has_begun(self) -> bool:
+    async def _has_begun(self, scope: Scope) -> bool:
         found = await self._saver.aget_tuple(self._at())
         newest = found.checkpoint["id"] if found else ""
         if newest == self._start and not self._scope.run.replay.notes.get(BEGUN, self._name):
@@ -761,38 +756,12 @@ class _Turn:
         self._check_own(found.metadata if found else {})
         await self._check_nodes(self._at(), self._stored_shape, self._shape)
         if self._tasks is None:  # Otherwise, this graph has written the checkpoint or was checked against it.
-            await self._check_guards(newest)
+            config = merge_configs(self._graph.config, self._config, self._at())
+            skipped = SkippedGuards(self._graph, self._saver, config, self._context)
+            with outside_runs():
+                await skipped.find(self._graph, self._stored_shape, self._at())
+                await skipped.report(scope, newest)
         return True
-
-    async def _check_guards(self, checkpoint_id: str) -> None:
-        """Refuse tool calls that are past an added approval. Other middleware may only log, so it gets a warning."""
-        config = merge_configs(self._graph.config, self._config, self._at())
-        skipped = SkippedGuards(self._graph, self._saver, config, self._context)
-        with outside_runs():
-            await skipped.find(self._graph, self._stored_shape, self._at())
-        tools = ", ".join(f"tool/{name}" for name in sorted(skipped.unapproved))
-        if tools and not self._was_retried_after(["unapproved", checkpoint_id, tools]):
-            if not REFUSE_WRITE.get():
-                await self._flush()
-            raise Invalid(
-                f"an approval is now needed for {tools}, but this turn is past the node that asks for it. A retry "
-                "continues without that approval, unless a person has declined the call. To be asked, check which "
-                f"effects have happened, and {SEND_AGAIN}"
-            )
-        if tools:  # Whoever has retried the run may not have seen its error.
-            self._scope.run.replay.notes.warn(
-                f"a retry has continued with {tools} without the approval that is now needed. Check whether its "
-                "effect is wanted"
-            )
-        for node in sorted(skipped.nodes):
-            warning = f"{node} was added after the model had asked for tools, so those calls skip it"
-            self._scope.run.replay.notes.warn(warning, digest_of(["skipped", node]))
-
-    def _was_retried_after(self, refusal: JSON) -> bool:
-        """Note a refusal, and return whether the run has been retried since it first occurred."""
-        notes, key, retries = self._scope.run.replay.notes, digest_of(refusal), self._execution.retries
-        note = notes.get(BEGUN, key) or notes.add(BEGUN, key, {"retries": retries})
-        return bool(note.value["retries"] != retries)
 
     async def _check_nodes(self, config: RunnableConfig, old: Shape, new: Shape) -> None:
         """LangGraph would skip a due node that a deploy has removed, and follow new edges to finished nodes."""

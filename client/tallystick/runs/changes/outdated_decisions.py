@@ -99,10 +99,11 @@ class OutdatedDecisions:
 
     async def step_to_keep(self, call: Call, passed: Sequence[StoredCall]) -> ChangedStep | None:
         """For a hold about these stored calls, return the changed step that may have caused it."""
-        root, held_seq = call.caller.scope.chain[0], call.asked_seq or min((each.seq for each in passed), default=0)
-        if not self._steps.count_suspects(root) or self._replay.divergence.lost_tasks:
+        if self._replay.divergence.lost_tasks:
             return None
-        return await self._steps.first_change(root, held_seq, self._accepted())
+        held_seq = call.asked_seq or min((each.seq for each in passed), default=0)
+        scope = next(filter(self._steps.count_suspects, call.caller.scope.chain), None)
+        return scope and await self._steps.first_change(scope, held_seq, self._accepted())
 
     # Effects
 

@@ -197,22 +197,23 @@ class ReplacedSteps:
                 found += [each for each in await self.passed(scope, label) if each.seq < seq and each.epoch >= epoch]
         return [each for each in found if not each.origin.effect]
 
-    async def first_change(self, root: Scope, held_seq: int, accepted: Container[str]) -> ChangedStep | None:
+    async def first_change(self, scope: Scope, held_seq: int, accepted: Container[str]) -> ChangedStep | None:
         """Return the first step before a seq that has another result now, unless the id of a new call is `accepted`.
 
         Only their order pairs new calls with stored ones. So there must be equally many, and none in parallel code.
-        No step may have failed either, since a loop that skips a failed item gives its place to the next one.
+        Inside a step, which doesn't record its tasks, there must be only one. No step may have failed either, since a
+        loop that skips a failed item gives its place to the next one.
         """
         if any(note.value.get("step") not in (ASK, CLAIM_LABEL) for note in self._notes.of_kind(FAILURE)):
             return None
-        results = [each for each in self._results(root).every if each.seq > held_seq]
+        results = [each for each in self._results(scope).every if each.seq > held_seq]
         counts, earlier = Counter(each.label for each in results), dict[str, deque[StoredCall]]()
         # A call has got such a name when an earlier `keep` turned out to be wrong.
         renamed = {note.value.get("stored") for note in self._notes.of_kind(KEPT)}
         for at, new in enumerate(results):
             if new.label not in earlier:
-                earlier[new.label] = deque(each for each in await self.passed(root, new.label) if each.seq < held_seq)
-                if len(earlier[new.label]) != counts[new.label]:
+                earlier[new.label] = deque(each for each in await self.passed(scope, new.label) if each.seq < held_seq)
+                if len(earlier[new.label]) != counts[new.label] or (scope.inside and counts[new.label] > 1):
                     return None
             if new.is_parallel or new.name in renamed or digest_of(new.name) in accepted:
                 return None
