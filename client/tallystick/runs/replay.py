@@ -402,7 +402,7 @@ class Replay:
             self.outdated.call_returns(call)
             self.replaced_steps.call_returns(call)
         for scope in caller.scope.chain if self.is_effect(call) else ():
-            scope.failures.effect_ends(call.label, caller.handling, error, has_given_up=call.has_given_up)
+            scope.failures.effect_ends(call, error)
         self.after_error(caller.scope).call_ends(call, error)
         if self.control:
             self.control.call_ends(call, error)

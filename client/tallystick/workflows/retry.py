@@ -41,6 +41,8 @@ class Retry:
         """Return the fields of a stored error that its retry reads. `as_raised` comes from `Cancellation.as_raised`."""
         failures = self._scope.failures
         fields: dict[str, JSON] = {"forget": [], STEP_AFTER: "", **failures.cleanups(error)}
+        if EFFECT_AFTER in fields and (fallbacks := failures.fallbacks(error)):
+            self._replay.divergence.note_fallbacks(self._replay.retries, fallbacks)
         if not isinstance(error, GiveUp):
             repeated = failures.that_ended(as_raised, is_strict=self._replay.divergence.is_strict)
             replaced = failures.replaced(error, by_own_errors=True)

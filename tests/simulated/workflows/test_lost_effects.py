@@ -145,15 +145,20 @@ async def fails_once(name):
         raise ConnectionError
 
 
+@pytest.mark.parametrize("cleanup", [nothing, by_card])
 @pytest.mark.parametrize("skips_fallback", [True, False])
 @simulated()
-async def test_a_retried_run_warns_if_a_deploy_passes_over_its_fallback(cluster, client, skips_fallback):
+async def test_a_retried_run_warns_if_a_deploy_passes_over_its_fallback(cluster, client, skips_fallback, cleanup):
     async def body(_agent):
         try:
             await (nothing if skips_fallback and "mail" in happened else declines)()
         except ValueError:
             await by_wire()
-        await fails_once("mail")
+        try:
+            await fails_once("mail")
+        except ConnectionError:
+            await cleanup()
+            raise
 
     await warnings_of(client, body, "failed")
     async with client.worker(program):

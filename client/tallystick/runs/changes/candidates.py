@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import math
 from collections import deque
+from collections.abc import Callable
 from typing import Final, cast
 
 from tallystick._model.digests import digest_of
@@ -107,20 +107,22 @@ class Candidates:
         return list(filter(self._is_open, found))
 
     async def unasked_effects(
-        self, unasked: list[StoredCall], scope: Scope, *, with_unmarked: bool, handlers_after: float = math.inf
+        self,
+        unasked: list[StoredCall],
+        scope: Scope,
+        *,
+        with_unmarked: bool,
+        is_fallback: Callable[[StoredCall], bool] | None = None,
     ) -> list[StoredCall]:
         """Return those unasked calls that are effects outside handlers, and may have happened.
 
         Args:
             with_unmarked: the calls that 0.3.0 has stored count too, if their labels are those of effects.
-            handlers_after: so do those in handlers that began after this seq, unless a retry has forgotten their error.
+            is_fallback: so do those in handlers for which this function returns True.
         """
         found = [each for each in unasked if each.origin.effect or (with_unmarked and is_unmarked_effect(each))]
         found = await self._outside_asked_steps(found, scope)
-        later = {
-            each for each in found if each.seq > handlers_after and not self._notes.follows_retried_failure(each.seq)
-        }
-        found = [each for each in found if each in later or not self.was_in_handler(each)]
+        found = [each for each in found if not self.was_in_handler(each) or (is_fallback and is_fallback(each))]
         return [each for each in found if await self.may_have_happened(each)]
 
     def was_in_handler(self, stored: StoredCall) -> bool:

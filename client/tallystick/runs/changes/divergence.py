@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import cached_property
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -288,11 +288,9 @@ class Divergence:
         """Warn if the run's function has ended without asking for a stored effect, whatever change has caused it."""
         unasked = await self.candidates.unasked(scope)
         # A workflow replays the errors that no retry has forgotten, so their handlers' effects may be fallbacks.
-        since = (
-            self._last_cleanup_seq(scope.run.replay.retries) if scope.run.workflow and not is_cancelled else math.inf
-        )
+        is_fallback = self._fallback_test(scope.run.replay.retries) if scope.run.workflow and not is_cancelled else None
         effects = await self.candidates.unasked_effects(
-            unasked, scope, with_unmarked=is_cancelled, handlers_after=since
+            unasked, scope, with_unmarked=is_cancelled, is_fallback=is_fallback
         )
         effects += await self.candidates.passed_by_loops(scope)
         if left := [each for each in effects if await self.candidates.may_have_happened(each)]:
@@ -311,9 +309,18 @@ class Divergence:
         if self._notes.get(BEGUN, key := _retry_key(retries)) is None:
             self._notes.add(BEGUN, key, {})
 
-    def _last_cleanup_seq(self, retries: int) -> float:
-        notes = (self._notes.get(BEGUN, _retry_key(each + 1)) for each in range(retries))
-        return max((each.seq or math.inf for each in notes if each), default=0)
+    def note_fallbacks(self, retries: int, names: Iterable[str]) -> None:
+        """For a run that fails after a cleanup, record the effects in its handlers that were no part of that."""
+        self._notes.replace(BEGUN, _fallbacks_key(retries), {"fallbacks": [digest_of(each) for each in names]})
+
+    def _fallback_test(self, retries: int) -> Callable[[StoredCall], bool]:
+        """Return a function that says whether an effect in a handler is known to be no cleanup before a retry."""
+        cleanups = filter(None, (self._notes.get(BEGUN, _retry_key(each + 1)) for each in range(retries)))
+        cleanup_seq = max((each.seq or math.inf for each in cleanups), default=0)
+        noted = filter(None, (self._notes.get(BEGUN, _fallbacks_key(each)) for each in range(retries)))
+        ids = {each for note in noted for each in note.value["fallbacks"]}
+        follows_retried = self._notes.follows_retried_failure
+        return lambda stored: (stored.seq > cleanup_seq or stored.id in ids) and not follows_retried(stored.seq)
 
     async def after_other_tasks(
         self, passed: list[StoredCall], find: Callable[[], Awaitable[list[StoredCall]]], since_s: float = -math.inf
@@ -429,6 +436,10 @@ class Divergence:
 
 def _retry_key(retries: int) -> str:
     return digest_of(["retry after cleanup", retries])
+
+
+def _fallbacks_key(retries: int) -> str:
+    return digest_of(["fallbacks", retries])
 
 
 def _difference(call: Call, stored: StoredCall) -> tuple[str, str]:

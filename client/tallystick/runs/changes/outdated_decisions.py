@@ -103,7 +103,7 @@ class OutdatedDecisions:
             return None
         held_seq = call.asked_seq or min((each.seq for each in passed), default=0)
         scope = next(filter(self._steps.count_suspects, call.caller.scope.chain), None)
-        return scope and await self._steps.first_change(scope, held_seq, self._accepted())
+        return await self._steps.first_change(scope, held_seq, self._accepted()) if scope else None
 
     # Effects
 

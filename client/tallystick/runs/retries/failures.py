@@ -16,12 +16,15 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from types import UnionType
-from typing import Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick._util.task_cancels import cancels_of
 from tallystick.errors import TallystickError
 from tallystick.runs.notes import Note
+
+if TYPE_CHECKING:
+    from tallystick.runs.call import Call
 
 EFFECT_AFTER: Final = "cleanup"
 """The field of a stored failure that names an effect which has followed its error."""
@@ -32,6 +35,9 @@ FALLBACK_IN: Final = "fallback_in"
 
 _TASKS_OF_HANDLERS: Final = 1000
 """A scope remembers this many of the newest tasks that `except` and `finally` blocks have started."""
+
+_FALLBACKS: Final = 100
+"""A failed run remembers this many of its newest fallbacks."""
 
 _ByError: TypeAlias = dict[int, tuple[BaseException | None, int, str]]
 
@@ -88,6 +94,8 @@ class Failures:
         """The number and name of the last call that was made while each exception, or none, was being handled."""
         self._last_effects: _ByError = {}
         """The same for the last effect that has finished, with the number of calls that had begun by then."""
+        self._in_handlers: deque[tuple[Exception, str]] = deque(maxlen=_FALLBACKS)
+        """The names of the newest effects in handlers, each with the error that was being handled."""
         self._last_steps: _ByError = {}
         """The same for the last step that has begun or got its stored outcome, with or without a key."""
         self._tasks_of_handlers: deque[tuple[BaseException, int]] = deque(maxlen=_TASKS_OF_HANDLERS)
@@ -106,18 +114,18 @@ class Failures:
         """Record that a step, a child or a write begins (1), or has failed without an effect (-1)."""
         self._work += change
 
-    def effect_ends(
-        self, label: str, handling: BaseException | None, error: BaseException | None, *, has_given_up: bool
-    ) -> None:
+    def effect_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that an effect has ended, in this scope or in one of its steps."""
-        handling = self.own(handling)
+        label, handling = call.label, self.own(call.caller.handling)
+        if isinstance(handling, Exception) and call.caller.scope.failures is self:
+            self._in_handlers.append((handling, call.name))
         if error is None and handling is None:
             self._passed = len(self._raised)
         elif error is None and handling is not None:
             self._with_effects.update(self._failures_in(handling))
         elif handling is None or not isinstance(error, Exception):
             return
-        elif not has_given_up:
+        elif not call.has_given_up:
             self._failed_effects.update(dict.fromkeys(self._members_of(handling), label))
         self._last_effects[id(handling)] = (handling, self._calls, label)  # A failed cleanup may have happened too.
 
@@ -161,6 +169,11 @@ class Failures:
             if labels:
                 found[kind] = labels[0]
         return found
+
+    def fallbacks(self, error: BaseException) -> list[str]:
+        """Return the names of the scope's own effects that have handled other errors than this one and its causes."""
+        chain = {id(each) for each in self.chain(error)}
+        return [name for handled, name in self._in_handlers if id(handled) not in chain]
 
     def add(self, error: BaseException, notes: list[Note], *, is_waiting: bool) -> None:
         """Record the failure of a call."""
