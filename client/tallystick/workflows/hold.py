@@ -276,7 +276,7 @@ class Hold:
                 f"`{command} repeat`. With `{keep}` in place of `repeat`, the answer counts for the new result too"
             )
         if not any(each.can_be_kept for each in passed):
-            return f"in its replay {problem}. {call.remedy}, or make the call with `{command} repeat`"
+            return f"in its replay {problem}. {call.remedy}, or let the run continue with `{command} repeat`"
         if all(each.name in self._run.replay.divergence.kept for each in passed):
             return (
                 f"in its replay {problem}. An earlier `keep` has given the stored call to a parallel call, so this one "

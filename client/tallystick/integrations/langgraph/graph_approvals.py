@@ -124,11 +124,13 @@ def was_retried_after(scope: Scope, refusal: JSON) -> bool:
 async def _stop_unapproved(scope: Scope, checkpoint_id: str, tools: str) -> None:
     """Hold a strict run, and fail any other, until a person lets these tools continue without their approval."""
     notes, divergence = scope.run.replay.notes, scope.run.replay.divergence
-    problem = f"an approval is now needed for {tools}, but this turn is past the node that asks for it"
+    problem = (
+        f"an approval is now needed for {tools}, but this turn is past the node that asks for it. Such a call may "
+        "already have taken effect. It keeps its effect key if this run continues, and gets another in a new run"
+    )
     if notes.get(BEGUN, key := digest_of(["waived", checkpoint_id, tools])):
         return
     call = Call(scope.caller(), tools, "", call_name(scope.run.name, "approval", key, 1), key=key)
-    call.remedy = "Cancel the run and send its input again to get that question"
     with cast("Execution", scope.run.execution).suspension.calling(scope):
         passed = [StoredCall(call.name, key, can_be_kept=False)]
         if divergence.decide and (decision := await divergence.decide(call, passed, problem)):

@@ -94,7 +94,8 @@ class StartOrder:
         if self._has_moved(start):
             task.refusal = Invalid(
                 f"{task.label} starts its subgraphs or @task calls in another order than before, so LangGraph would "
-                "swap their results. Give each a Send, or use steps"
+                "swap their results. If a deploy has changed that order, undo it and retry the run. Otherwise, give "
+                "each a Send, or use steps"
             )
         if task.refusal:
             raise task.refusal
