@@ -248,17 +248,17 @@ class Replay:
         with outside_runs():
             await self.begin(call)
             if call.has_outcome:
-                return call.result
-            try:
-                if call.once_per is None:
-                    result = await make(call)
-                else:
-                    with marking(call):
+                result = call.result
+            else:
+                try:
+                    with nullcontext() if call.once_per is None else marking(call):
                         result = await make(call)
-            except BaseException as error:
-                await self.end(call, error)
-                raise
-            await self.end(call, None)
+                except BaseException as error:
+                    await self.end(call, error)
+                    raise
+                await self.end(call, None)
+            if self.is_replay and call.caller.scope.inside:
+                await self.outdated.check_inner_result(call)
             return result
 
     async def begin(self, call: Call) -> None:

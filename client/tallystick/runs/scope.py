@@ -91,6 +91,7 @@ class Scope:
         open_calls: the number of calls in progress in a step or a tool.
         last_call_s: the time on the event loop at which one of these last began or ended.
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
+        had_key: returns whether an earlier attempt is known to have read such a key.
         on_call: gets each call in it and in its steps, unless those have their own. It may raise a refusal.
         is_graph_part: it is that of a node or a tool under `run_graph`.
         effects: in a step of the program or a tool, it compares the effects of this attempt with earlier ones.
@@ -100,6 +101,7 @@ class Scope:
     """
 
     has_read_key = False
+    had_key: Callable[[], bool] | None = None
     on_call: Callable[[Action], None] | None = None
     is_graph_part = False
     effects: Effects | None = None
@@ -139,6 +141,11 @@ class Scope:
     def chain(self) -> tuple[Scope, ...]:
         """The scopes from that of the run down to this one."""
         return (*self._outer, self)
+
+    @property
+    def has_taken_key(self) -> bool:
+        """Whether its code is known to have got its own effect key, in this attempt or in an earlier one."""
+        return bool(self.effect_key or self.has_read_key or (self.had_key and self.had_key()))
 
     def record_call(self, name: str) -> None:
         """Record that the code has asked for the call with this name."""

@@ -17,6 +17,7 @@ from weakref import WeakSet
 
 from tallystick._inspection.stacks import callers
 from tallystick._util.caller_thread import running_loop
+from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.lanes import LANE, Lane
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT
@@ -283,3 +284,8 @@ def end_of(job: Future[object]) -> asyncio.Future[object]:
     ended = asyncio.wrap_future(job)
     ended.add_done_callback(lambda _: ended.cancelled() or ended.exception())
     return ended
+
+
+def calling_task() -> object:
+    """Return the function in a pool, the thread or the task whose code makes the present call."""
+    return POOL_TASK.get() or caller_thread.get() or asyncio.current_task()

@@ -235,7 +235,7 @@ class _DryExecution(Execution):
         effects = await self._unasked_effects()
         at_risk = dict.fromkeys([*filter(self._may_repeat, effects), *await self._replaced_effects()])
         others = [each for each in effects if each not in at_risk and not self._is_left_by_retry(each)]
-        others += [*await self._unreached_effects(), *self._unreached_questions(), *self._steps_before_interrupts()]
+        others += [*await self._unreached_effects(), *self._unreached_questions(), *self._interrupted_tasks()]
         repeated = tuple(each.short_name for each in at_risk)
         unchecked = tuple(dict.fromkeys(each.short_name for each in others))
         has_turn_ahead = await self._has_turn_ahead()
@@ -372,7 +372,7 @@ class _DryExecution(Execution):
         unasked = await self._unasked()  # This also reads the origins of all calls that weren't asked for.
         begun = [each for call in self._dry.stopped if (each := stored.get(call.name))]
         outer = {digest_of(call.name) for call in self._dry.stopped}
-        outer |= self._interrupted_tasks()
+        outer.update(digest_of(task) for tasks in divergence.interrupted.values() for task in tasks)
         unplaced = await stored.inside_steps(unasked, lambda step: step.id in outer)
         effects = [
             each
@@ -383,13 +383,10 @@ class _DryExecution(Execution):
         ]
         return effects + [each for each in begun if each.label.startswith(CHILD)]
 
-    def _steps_before_interrupts(self) -> list[StoredCall]:
-        """Return the program's steps in the interrupted tasks of graphs, since the answers may be about those."""
-        tasks, stored = self._interrupted_tasks(), self._replay.stored.by_name.values()
-        return [each for each in stored if each.origin.scope_id in tasks and is_of_program(self._scope, each.label)]
-
-    def _interrupted_tasks(self) -> set[str]:
-        return {digest_of(task) for tasks in self._replay.divergence.interrupted.values() for task in tasks}
+    def _interrupted_tasks(self) -> list[StoredCall]:
+        """Return the tasks of graphs in which the program's own code has raised an interrupt, and so runs again."""
+        tasks = (each for turn in self._replay.divergence.interrupted.values() for each in turn.items())
+        return [StoredCall(name, digest_of(name)) for name, is_approval in tasks if not is_approval]
 
     def _unreached_questions(self) -> list[StoredCall]:
         """Return the questions at which the program's own code waits inside the unfinished calls."""

@@ -70,6 +70,9 @@ class CurrentRun:
         parameter, or was killed before the read was stored. A plain step stores the fact that it has read the key only
         when it fails or begins another effect. So make such a check a step of its own.
 
+        If such code has taken its key, and a changed step inside it returns another result when it runs again, the
+        key could come to stand for another effect. A strict run is then held, and any other gets a warning.
+
         Raises:
             Invalid: This is a run of a plain function, and the node is of version 0.3.0 or older. Or the caller is
                 a hook, a guardrail or an output function of a durable agent, and in no step. Or it is a tool of an

@@ -135,10 +135,10 @@ class RunCheck:
         new_call: the first call that the new code would make and the earlier code didn't, such as "shop.think"; or "".
         may_repeat: the stored effects that the replay had not asked for when it stopped.
         problem: says why the run cannot continue with the new code; otherwise "".
-        unchecked: the stored effects and open questions inside unfinished steps, tools and nodes, the steps before a
-            node's interrupt, and the unfinished plain children. The check enters none of those, so a change to their
-            code may repeat an effect or lose an answer even if `is_safe` is true. It also lists the effects beyond the
-            end of the replay that a worker is expected to find, such as those whose `identified_by` or `once_per` is
+        unchecked: the stored effects and open questions inside unfinished steps, tools and nodes, the nodes that wait
+            at interrupts, and the unfinished plain children. The check enters none of those, so a change to their code
+            may repeat an effect or lose an answer even if `is_safe` is true. It also lists the effects beyond the end
+            of the replay that a worker is expected to find, such as those whose `identified_by` or `once_per` is
             unchanged. They are repeated if the values that identify them change.
     """
 

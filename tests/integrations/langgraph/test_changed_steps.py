@@ -1,4 +1,4 @@
-"""A deploy changes a step inside a node that waits at an interrupt."""
+"""A deploy changes a step inside a node that waits at an interrupt, and so runs again."""
 
 import asyncio
 from types import SimpleNamespace
@@ -23,6 +23,11 @@ KEEP_STEP = {"decision": "keep", "call": f"{think.__module__.rpartition('.')[2]}
 @tallystick.step
 async def send(draft, *, effect_key):
     world.bank[effect_key] = draft
+
+
+@tallystick.step
+async def refund(text, *, effect_key):
+    world.bank[effect_key] = text
 
 
 async def asks_first(item=""):
@@ -86,7 +91,7 @@ def deciding(times, **decision):
 def test_a_yes_to_another_draft_holds_the_run(answer, decision, sent):
     outcome = after_new_prompt(sequence(asks_first), deciding(1, **decision), answer=answer)
     assert (outcome.sent, outcome.warnings) == ([sent], ())
-    assert [each.partition(":")[0] for each in outcome.check.unchecked] == [KEEP_STEP["call"]]
+    assert [each.partition(":")[0] for each in outcome.check.unchecked] == ["task/n0"]
 
 
 @pytest.mark.parametrize("answer", [True, False])
@@ -115,13 +120,67 @@ def test_each_parallel_task_gets_its_own_draft_back(node):
     assert (outcome.sent, outcome.warnings) == (["olda", "oldb", "oldc"], ())
 
 
-def test_a_node_with_several_calls_of_the_changed_step_is_offered_none():
+def test_a_node_gets_the_results_of_several_changed_calls_back():
     async def node():
-        await think(f"{code.prompt} title")
+        await send(await think(f"{code.prompt} title"))
         return await asks_first()
+
+    assert after_new_prompt(sequence(node), deciding(2, **KEEP_STEP)).sent == ["old", "old title"]
+
+
+def test_but_not_if_it_makes_them_in_parallel():
+    async def node():
+        _, draft = await asyncio.gather(think(f"{code.prompt} title"), think(code.prompt))
+        if interrupt("Send it?"):
+            await send(draft)
 
     async def then(_client, run):
         assert "--call" not in (await is_held(run)).detail
         await run.resolve("keep")
 
     assert after_new_prompt(sequence(node), then).sent == ["new"]
+
+
+async def with_own_key(text):
+    world.bank[tallystick.current_run().effect_key] = text
+
+
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize(("first", "second"), [(send, refund), (with_own_key, refund), (with_own_key, with_own_key)])
+def test_a_node_is_held_before_it_chooses_another_effect(first, second):
+    async def node():
+        if await think(code.prompt) == "new":
+            return await second("new")
+        await first("old")
+        return interrupt("Close it?")
+
+    outcome = after_new_prompt(sequence(node), deciding(1, **KEEP_STEP))
+    assert (outcome.sent, outcome.warnings) == (["old"], ())
+
+
+def test_a_key_that_is_first_taken_after_the_change_holds_no_run():
+    async def node():
+        draft = await think(code.prompt)
+        interrupt(f"Send {draft}?")
+        await with_own_key(draft)
+        interrupt(f"Close {draft}?")
+
+    async def then(client, run):
+        for _ in range(2):
+            await answer_next(client, run, answer=True)
+
+    outcome = after_new_prompt(sequence(node), then)
+    assert (outcome.sent, outcome.warnings) == (["new"], ())
+
+
+def test_an_effect_that_a_person_has_repeated_gives_no_warning():
+    async def node():
+        await send(draft := await think(code.prompt))
+        interrupt(f"Close {draft}?")
+
+    async def then(client, run):
+        await deciding(1, decision="repeat")(client, run)
+        await answer_next(client, run, answer=True)
+
+    outcome = after_new_prompt(sequence(node), then)
+    assert (outcome.sent, outcome.warnings) == (["new", "old"], ())

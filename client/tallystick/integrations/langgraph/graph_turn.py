@@ -355,7 +355,8 @@ class _Turn:
         for number in itertools.count():
             end = await self._call("graph.run", number, partial(self._advance, given, answers))
             asked = end["interrupts"]
-            self._scope.run.replay.divergence.interrupted[self._name] = [each["task"] for each in asked]
+            tasks = {each["task"]: _is_approval(each) for each in asked}
+            self._scope.run.replay.divergence.interrupted[self._name] = tasks
             if not asked:
                 break
             seq = self._scope.run.replay.newest_outcomes.of_labels(self._scope, ["graph.run"])
@@ -447,8 +448,7 @@ class _Turn:
         is_untyped = asked["schema"].keys() <= {YES_AND_NO}
         if is_untyped and isinstance(answer, str) and answer.strip().lower() in ("no", "false"):
             self._scope.run.replay.notes.warn(_NO_AS_TEXT)
-        is_approval = asked["tools"] or interrupts.is_asked_per_call(asked["value"])
-        if answer is False or (is_approval and self._is_needed(asked, answer)):
+        if answer is False or (_is_approval(asked) and self._is_needed(asked, answer)):
             self._declined.add(asked["key"].partition(":")[0])
 
     async def _warn_of_lost_answers(self) -> None:
@@ -833,6 +833,11 @@ def _value_of_turn(turn: Callable[[], str]) -> LastValue[Any]:
             return super().from_checkpoint(checkpoint[turn()]) if is_own else OfTurn(self.typ, self.key)
 
     return OfTurn(object)
+
+
+def _is_approval(asked: _Asked) -> bool:
+    """Return whether `HumanInTheLoopMiddleware` has raised an interrupt."""
+    return bool(asked["tools"] or interrupts.is_asked_per_call(asked["value"]))
 
 
 def _is_yes(asked: _Asked, answer: object) -> bool:

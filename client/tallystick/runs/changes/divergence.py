@@ -16,7 +16,6 @@ from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
-from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import ADDRESSED, CANDIDATES, Candidates, is_adapters_marker, repeat_key
 from tallystick.runs.changes.mix_ups import MixUps, is_later_read
@@ -39,7 +38,7 @@ from tallystick.runs.notes import BEGUN, DIVERGED, KEPT, PASSED, Note, Notes
 from tallystick.runs.retries.lost_tasks import LostTasks
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
-from tallystick.runs.threads import POOL_TASK
+from tallystick.runs.threads import calling_task
 
 OTHERS_S: Final = 1.0
 """A new effect waits until the run's other tasks have asked for no stored call for this long, if one is left."""
@@ -91,7 +90,9 @@ _NOT_HELD: Final = (
     "A strict run isn't held for a changed call in the cleanup after a cancel, or after an error that it retries. "
     "Check that effect, and give the steps of a cleanup identified_by"
 )
-_TWICE: Final = "If another call has taken its place, that effect has happened twice"
+_TWICE: Final = (
+    "The run's result may not mention that effect, and if another call has taken its place, it has happened twice"
+)
 _NO_CLEANUP: Final = "The cancel has stopped its replay before that call, so check whether a cleanup was skipped"
 _KEEP_NAMES: Final = "Keep the names that you give to agent.step while runs are open"
 _DOUBTED: Final = digest_of([NAMED_STEP])
@@ -123,7 +124,8 @@ class Divergence:
         checked: the calls that are being checked.
         kept: by the name of a stored call, the note by which another call of this execution has kept it.
         mixed_up: the stored calls whose results may have gone to other calls.
-        interrupted: for each turn of a graph, the scopes of the tasks that run again after their interrupts.
+        interrupted: for each turn of a graph, the scopes of the tasks that run again after their interrupts, and
+            whether each only waits for the approval of middleware.
         lost_tasks: those that someone else has taken before this retry.
         is_strict: the run belongs to a strict workflow or worker.
         is_busy: returns whether other tasks are known to be on their way to further calls.
@@ -143,7 +145,7 @@ class Divergence:
         self.candidates: Final = Candidates(stored, origins, self.mix_ups, self.lost_tasks, notes, log)
         self.kept: Final[dict[str, Note]] = {}
         self.mixed_up: Final[list[StoredCall]] = []
-        self.interrupted: Final[dict[str, list[str]]] = {}
+        self.interrupted: Final[dict[str, dict[str, bool]]] = {}
         self._kept_at: dict[str, Moment] = {}
         """By the label of a step, where a call of it last got a stored call through `keep`."""
         self._seen_seqs: WeakKeyDictionary[object, int] = WeakKeyDictionary()
@@ -177,7 +179,7 @@ class Divergence:
 
     def call_is_identified(self, call: Call) -> None:
         """Record how far a task has come. A stored call that was taken for replaced counts again if asked for."""
-        task = POOL_TASK.get() or caller_thread.get() or asyncio.current_task()
+        task = calling_task()
         call.after_seq = self._seen_seqs.get(task, 0)
         if (stored := self._stored.get(call.name)) is None:
             return

@@ -4,6 +4,8 @@ What happened between a replaced step and its replacement rests on the earlier r
 draft, or the run has paid a refund and now chooses a voucher. A child or a team may have worked on that result too.
 A strict run is held in these cases, and also if its code skips a question that has got a no. If a step was only added
 or removed, or the reply was a message or a text, nothing shows that an approval is at stake, so the run gets a warning.
+
+A step, a tool or a graph's node that runs again is checked for the steps that it calls itself.
 """
 
 from __future__ import annotations
@@ -56,6 +58,8 @@ class OutdatedDecisions:
         self._unapproved = ""
         """The label of a step that a retry has made up for, if the last answer is older than its result."""
         self._changed_turns: dict[StoredCall, str] = {}
+        self._reuse_keys: set[str] = set()
+        """The steps, tools and nodes that may use their keys for new results, after a decision or a warning."""
         self._checked: dict[str, tuple[int, ...]] = {}
         self._skips_nothing: set[tuple[str, int]] = set()
         """Both say in which states a kind of effect has passed a check, so a long loop doesn't repeat the search."""
@@ -127,6 +131,8 @@ class OutdatedDecisions:
                 "older than that result. Check whether the person has approved what the run has done next. If the "
                 "question shows everything that it is about, a retry asks again when that changes"
             )
+        for scope in filter(self._has_changes, call.caller.scope.chain[1:]):
+            await self._check_inner_effect(call, scope)
         if not self._has_changes(root) or self._checked.get(call.label) == (state := self._state(root)):
             return
         if (has_diverged := divergence.has_noted(call)) and not divergence.is_strict:
@@ -134,13 +140,15 @@ class OutdatedDecisions:
         if call.is_kept:
             await self._accept(root)
         elif answers := await self._after_other_tasks(partial(self._used_answers, root)):
-            await self._stop_after_change(call, answers[0], "with an answer that a person gave before that change")
+            how = "with an answer that a person gave before that change"
+            await self._stop_after_change(call, root, answers[0], how)
         elif has_diverged:
             await self._accept(root)
-        elif effects := await self._after_other_tasks(partial(self._effects_of_replaced, call)):
-            await self._stop_after_change(call, effects[0], _passing(effects[0]))
+        elif effects := await self._after_other_tasks(partial(self._effects_of_replaced, call, root)):
+            await self._stop_after_change(call, root, effects[0], _passing(effects[0]))
         elif effects := await self._after_other_tasks(partial(self._delegated, root)):
-            await self._stop_after_change(call, effects[0], "after waiting for others, who may have the earlier one")
+            how = "after waiting for others, who may have the earlier one"
+            await self._stop_after_change(call, root, effects[0], how)
         elif effects := await self._after_other_tasks(partial(self._used_effects, root)):
             self._warn_of_used(effects[0])
         elif await self._after_other_tasks(partial(self._before_replies, root)):
@@ -151,6 +159,55 @@ class OutdatedDecisions:
             self._warn("since this run has emitted output", "Check whether its readers rely on the earlier one")
         self._checked[call.label] = state
         await self._steps.note_replacements(root)
+
+    async def _check_inner_effect(self, call: Call, scope: Scope) -> None:
+        if call.is_kept or self._replay.divergence.has_noted(call):
+            await self._accept(scope)
+        elif effects := await self._after_other_tasks(partial(self._effects_of_replaced, call, scope)):
+            await self._stop_after_change(call, scope, effects[0], _passing(effects[0]))
+
+    async def check_inner_result(self, call: Call) -> None:
+        """Check a result that the code of a step, a tool or a node is about to get."""
+        if not self._has_changes(scope := call.caller.scope):
+            return
+        if self._steps.is_suspect(call):
+            await self._check_own_key(call)
+        elif call.has_outcome and not call.is_kept and self._replay.is_effect(call):
+            async with cast("Control", self._replay.control).calling(scope):
+                if effects := await self._after_other_tasks(partial(self._if_of_replaced, call)):
+                    self._warn_of_used(effects[0])
+
+    async def _if_of_replaced(self, effect: Call) -> list[StoredCall]:
+        with effect.caller.scope.order.looking():
+            found = await self._undecided(effect.caller.scope)
+        return _between(found, filter(None, [self._stored.get(effect.name)]))
+
+    async def _check_own_key(self, call: Call) -> None:
+        """Hold the run or warn before code that has already taken its own effect key gets a changed step's result.
+
+        That is the last moment at which the run can be stopped, since the use of a key is no call.
+        """
+        scope, key = call.caller.scope, digest_of(["checked for own key", call.name])
+        if self._notes.get(REPLACED, key):
+            return
+
+        async def replaced() -> list[StoredCall]:
+            with scope.order.looking():
+                return [each.old for each in await self._steps.find(scope) if each.name == call.name]
+
+        decision, is_open = None, scope.has_taken_key and scope.id not in self._reuse_keys
+        async with cast("Control", self._replay.control).calling(scope):
+            if is_open and (steps := await self._after_other_tasks(replaced)):
+                problem = (
+                    f"a changed call of {call.label} has returned another result inside {function_in(scope.inside)}, "
+                    "which has already taken its effect_key. It may now use that key for another effect"
+                )
+                decision = await self._decide(call, replace(steps[0], can_be_kept=False), problem)
+                self._reuse_keys.add(scope.id)
+        # A key that the code takes from here on belongs to the new result.
+        self._notes.replace(REPLACED, key, {}, [decision.hold] if decision else [])
+        if scope.id in self._reuse_keys:
+            await self._notes.write()
 
     async def _check_cleanup(self, call: Call) -> None:
         """Even `keep` doesn't give a cleanup the result with which the kept effect was made."""
@@ -173,7 +230,7 @@ class OutdatedDecisions:
         async def left_effects() -> list[StoredCall]:
             if self._replay.divergence.has_noted(call):
                 return []
-            return self._not_accepted(await self._passed_effects(call, self._steps.rolled_back(root)))
+            return self._not_accepted(await self._passed_effects(call, root, self._steps.rolled_back(root)))
 
         if passed := await self._after_other_tasks(partial(self.declined_before, call)):
             ids = [name for each in passed for name in (each.id, f"{each.id}/{call.label}")]
@@ -261,15 +318,16 @@ class OutdatedDecisions:
         found = {each: await self._replay.log.find(each.name) for each in filter(counts, answers)}
         return [each for each, step in found.items() if step and step.result and not isinstance(step.result, str)]
 
-    async def _effects_of_replaced(self, call: Call) -> list[StoredCall]:
-        found = await self._undecided(call.caller.scope.chain[0])
-        return await self._passed_effects(call, [each for each in found if not each.is_turn])
+    async def _effects_of_replaced(self, call: Call, scope: Scope) -> list[StoredCall]:
+        found = await self._undecided(scope)
+        return await self._passed_effects(call, scope, [each for each in found if not each.is_turn])
 
-    async def _passed_effects(self, call: Call, found: list[Replacement]) -> list[StoredCall]:
-        root, candidates = call.caller.scope.chain[0], self._replay.divergence.candidates
+    async def _passed_effects(self, call: Call, scope: Scope, found: list[Replacement]) -> list[StoredCall]:
         if not found:
             return []
-        effects = await candidates.unasked_effects(await candidates.unasked(root), root, with_unmarked=True)
+        candidates = self._replay.divergence.candidates
+        own = [each for each in await candidates.unasked(scope) if scope.id in ("", *each.origin.outer_ids)]
+        effects = await candidates.unasked_effects(own, scope, with_unmarked=True)
         if any(each.label == stored_label(call.label) for each in effects):
             return []  # The code says what identifies these calls, so they are items that come in another order.
         return _between(found, effects)
@@ -288,8 +346,8 @@ class OutdatedDecisions:
         noted_seq = max(noted, default=0)
         return [each for each in await self._undecided(root) if each.seq > noted_seq and not each.is_turn]
 
-    async def _stop_after_change(self, call: Call, stored: StoredCall, how: str) -> None:
-        found = await self._undecided(call.caller.scope.chain[0])
+    async def _stop_after_change(self, call: Call, scope: Scope, stored: StoredCall, how: str) -> None:
+        found = await self._undecided(scope)
         changed = ", ".join(sorted({each.old.label for each in found}))
         problem = f"a changed call of {changed} has returned another result, and it now calls {call.label} {how}"
         await self._stop(call, stored, problem, [digest_of(each.name) for each in found])
@@ -308,16 +366,16 @@ class OutdatedDecisions:
         accepted = self._accepted() if calls else ()
         return [each for each in calls if each.id not in accepted]
 
-    async def _undecided(self, root: Scope) -> list[Replacement]:
+    async def _undecided(self, scope: Scope) -> list[Replacement]:
         accepted = self._accepted()
-        return [each for each in await self._steps.find(root) if digest_of(each.name) not in accepted]
+        return [each for each in await self._steps.find(scope) if digest_of(each.name) not in accepted]
 
     def _accepted(self) -> set[str]:
         return {each for note in self._notes.of_kind(REPLACED) for each in note.value.get("accepted", ())}
 
-    async def _accept(self, root: Scope) -> None:
+    async def _accept(self, scope: Scope) -> None:
         """Note that a decision or a warning covers the steps that have been replaced so far."""
-        if ids := [digest_of(each.name) for each in await self._undecided(root)]:
+        if ids := [digest_of(each.name) for each in await self._undecided(scope)]:
             self._notes.replace(REPLACED, digest_of([*ids]), {"accepted": ids})
 
     # Answers

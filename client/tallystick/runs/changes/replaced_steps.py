@@ -24,6 +24,7 @@ from tallystick.runs.notes import FAILURE, KEPT, REPLACED
 from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
+from tallystick.runs.threads import calling_task
 
 if TYPE_CHECKING:
     from tallystick.runs.call import Call
@@ -57,13 +58,17 @@ class ChangedStep(NamedTuple):
 
 
 class _Result(NamedTuple):
-    """A step whose result the code has got. `seq` and `epoch` are infinite if this execution has made it."""
+    """A step whose result the code has got. `seq` and `epoch` are infinite if this execution has made it.
+
+    `task` is the same for the results of one task or thread.
+    """
 
     label: str
     name: str
     seq: float
     epoch: float
     is_parallel: bool
+    task: int
 
 
 @dataclass(slots=True)
@@ -78,6 +83,7 @@ class _Results:
     every: list[_Result] = field(default_factory=list)
     suspects: list[_Result] = field(default_factory=list)
     new_suspects: Counter[str] = field(default_factory=Counter)
+    tasks: WeakKeyDictionary[object, int] = field(default_factory=WeakKeyDictionary)
 
 
 class ReplacedSteps:
@@ -96,9 +102,9 @@ class ReplacedSteps:
             return
         results, stored = self._results(scope), self._stored.get(call.name)
         epoch = stored.epoch if stored and call.outcome_seq else math.inf
-        results.every.append(
-            result := _Result(label, call.name, call.outcome_seq or math.inf, epoch, _is_parallel(scope))
-        )
+        task = results.tasks.setdefault(calling_task(), len(results.every))
+        result = _Result(label, call.name, call.outcome_seq or math.inf, epoch, _is_parallel(scope), task)
+        results.every.append(result)
         oldest = self._stored.oldest_unasked(scope.chain[0], label)
         has_room = call.outcome_seq or results.new_suspects[label] < len(self._stored.with_label(label))
         if oldest and oldest.epoch < epoch and has_room:
@@ -126,6 +132,10 @@ class ReplacedSteps:
     def count_suspects(self, scope: Scope) -> int:
         """Return how many calls may have replaced others. Unless there are some, `find` returns nothing."""
         return len(self._results(scope).suspects) + (0 if scope.inside else len(self._turns))
+
+    def is_suspect(self, call: Call) -> bool:
+        """Return whether the call that has just returned may have replaced another."""
+        return any(each.name == call.name for each in self._results(call.caller.scope).suspects[-1:])
 
     async def find(self, scope: Scope) -> list[Replacement]:
         """Pair each function's passed calls with those of later executions, and return the pairs that differ."""
@@ -201,19 +211,21 @@ class ReplacedSteps:
         """Return the first step before a seq that has another result now, unless the id of a new call is `accepted`.
 
         Only their order pairs new calls with stored ones. So there must be equally many, and none in parallel code.
-        Inside a step, which doesn't record its tasks, there must be only one. No step may have failed either, since a
-        loop that skips a failed item gives its place to the next one.
+        No step may have failed either, since a loop that skips a failed item gives its place to the next one.
         """
         if any(note.value.get("step") not in (ASK, CLAIM_LABEL) for note in self._notes.of_kind(FAILURE)):
             return None
         results = [each for each in self._results(scope).every if each.seq > held_seq]
+        if scope.inside and len({each.task for each in self._results(scope).every}) > 1:
+            return None
         counts, earlier = Counter(each.label for each in results), dict[str, deque[StoredCall]]()
         # A call has got such a name when an earlier `keep` turned out to be wrong.
         renamed = {note.value.get("stored") for note in self._notes.of_kind(KEPT)}
         for at, new in enumerate(results):
             if new.label not in earlier:
-                earlier[new.label] = deque(each for each in await self.passed(scope, new.label) if each.seq < held_seq)
-                if len(earlier[new.label]) != counts[new.label] or (scope.inside and counts[new.label] > 1):
+                passed = await self.passed(scope, new.label)
+                earlier[new.label] = deque(each for each in passed if each.seq <= held_seq)
+                if len(earlier[new.label]) != counts[new.label]:
                     return None
             if new.is_parallel or new.name in renamed or digest_of(new.name) in accepted:
                 return None

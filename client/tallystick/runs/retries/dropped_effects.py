@@ -9,12 +9,13 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import TallystickError
-from tallystick.runs.changes.candidates import ADDRESSED
+from tallystick.runs.changes.candidates import ADDRESSED, repeat_key
 from tallystick.runs.identity import CHILD, ONCE
 from tallystick.runs.notes import BEGUN, DIVERGED, NoteList
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_around
 from tallystick.runs.scope import Action, Scope, write_notes_beside
+from tallystick.runs.stored_calls import StoredCall
 
 NOTED_EFFECTS: Final = 100
 """Only this many effects of one step, tool call or task are compared one by one."""
@@ -35,6 +36,7 @@ class Effects:
         self._handled: list[BaseException] = []
         self._names: set[str] = set()
         self._unnoted: list[tuple[NoteList, str]] = [(self._noted, scope.identity)] if had_own_key else []
+        scope.had_key = lambda: had_own_key or [scope.identity] in self._noted.values()
 
     def add(self, action: Action) -> None:
         """Take a call in the attempt, or in one of its steps. Any thread may call this."""
@@ -101,8 +103,12 @@ class Effects:
         earlier = {name for (name,) in (*self._noted.values(), *self._in_handlers.values())}
         if self._had_own_key:
             earlier.add(self._scope.identity)
-        missing = map(digest_of, earlier - self._names)
-        return any(each not in self._scope.asked and not self._notes.get(DIVERGED, each) for each in missing)
+        missing = (StoredCall(name, digest_of(name)) for name in earlier - self._names)
+        return any(each.id not in self._scope.asked and not self._was_replaced(each) for each in missing)
+
+    def _was_replaced(self, effect: StoredCall) -> bool:
+        """Return whether a warning or a person's decision has already been about this effect."""
+        return any(self._notes.get(DIVERGED, key) for key in (effect.id, repeat_key(effect)))
 
     def _note(self) -> None:
         while self._unnoted:
