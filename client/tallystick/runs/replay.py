@@ -246,20 +246,26 @@ class Replay:
                 `with_retries` around `attempt`.
         """
         with outside_runs():
-            await self.begin(call)
-            if call.has_outcome:
-                result = call.result
-            else:
-                try:
-                    with nullcontext() if call.once_per is None else marking(call):
-                        result = await make(call)
-                except BaseException as error:
-                    await self.end(call, error)
-                    raise
-                await self.end(call, None)
-            if self.is_replay and call.caller.scope.inside:
-                await self.outdated.check_inner_result(call)
+            try:
+                await self.begin(call)
+                result = call.result if call.has_outcome else await self._make(call, make)
+            except Exception:
+                if self.is_replay:
+                    await self.outdated.check_inner_outcome(call)
+                raise
+            if self.is_replay:
+                await self.outdated.check_inner_outcome(call)
             return result
+
+    async def _make(self, call: Call, make: Callable[[Call], Awaitable[JSON]]) -> JSON:
+        try:
+            with nullcontext() if call.once_per is None else marking(call):
+                result = await make(call)
+        except BaseException as error:
+            await self.end(call, error)
+            raise
+        await self.end(call, None)
+        return result
 
     async def begin(self, call: Call) -> None:
         """Identify a call and look it up. Unless it then has an outcome, it must be made and passed to `end`."""
@@ -400,7 +406,8 @@ class Replay:
             self.newest_outcomes.add(caller.scope, call.label, call.outcome_seq if call.has_outcome else math.inf)
         if self.is_replay and error is None:
             self.outdated.call_returns(call)
-            self.replaced_steps.call_returns(call)
+        if self.is_replay and (error is None or self.notes.get(FAILURE, call.key)):
+            self.replaced_steps.call_ends(call, has_failed=error is not None)
         for scope in caller.scope.chain if self.is_effect(call) else ():
             scope.failures.effect_ends(call, error)
         self.after_error(caller.scope).call_ends(call, error)

@@ -246,7 +246,10 @@ class Hold:
             )
         logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)  # Results stay out of the log.
         if len(passed) > 1:
-            text += f". {len(passed)} stored calls fit, so choose the right one with --call"
+            text += (
+                f". {len(passed)} stored calls fit, so choose the right one with --call. If parallel tasks have made "
+                "them, their order doesn't show which one that is, and a wrong choice swaps their results"
+            )
         if self._needs_name(passed):
             answers = ["repeat", *(f"keep {each.short_name}" for each in keepable)]
         answers += [f"keep {step.label}"] if step else []

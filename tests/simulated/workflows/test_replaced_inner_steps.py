@@ -1,6 +1,7 @@
 """A worker is killed within a step, and a deploy changes a step inside that one."""
 
 import asyncio
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -45,6 +46,61 @@ async def pays_itself(*, effect_key):
 
 
 @tallystick.step
+async def reads_its_key():
+    amount = await think(deployed.prompt)
+    assert tallystick.current_run().effect_key
+    happened.append(f"refund {amount}")
+    await hang_at_first()
+
+
+@tallystick.step(attempts=1)
+async def picky(prompt):
+    if prompt != "old":
+        raise ValueError
+    return prompt
+
+
+async def falls_back():
+    try:
+        amount = await picky(deployed.prompt)
+    except ValueError:
+        await voucher()
+    else:
+        await refund(1, amount)
+    await hang_at_first()
+
+
+@tallystick.step
+async def pays_a_default(*, effect_key):
+    try:
+        happened.append(f"refund {await picky(deployed.prompt)}")
+    except ValueError:
+        happened.append("refund default")
+    await hang_at_first()
+
+
+@tallystick.step
+async def with_prompt(prompt, *, is_killed):
+    await (refund(1, "old") if await think(prompt) == "old" else voucher())
+    if is_killed:
+        await hang_at_first()
+
+
+async def passes_prompt():
+    await with_prompt(deployed.prompt, is_killed=False)
+    await hang_at_first()
+
+
+@tallystick.step
+async def fails_as_before(*, effect_key):
+    with suppress(ValueError):
+        await picky("other")
+    await picky("old")
+    await hang_at_first()
+    return ["first", "second"]
+
+
+@tallystick.step
 async def reports():
     await refund(1, amount := await think(deployed.prompt))
     await hang_at_first()
@@ -79,7 +135,7 @@ async def killed_in(cluster, client, step):
     return run
 
 
-@pytest.mark.parametrize("step", [chooses, pays_itself])
+@pytest.mark.parametrize("step", [chooses, pays_itself, reads_its_key])
 @simulated()
 async def test_a_strict_run_is_held_before_another_effect(cluster, client, step):
     run = await killed_in(cluster, client, step)
@@ -88,6 +144,41 @@ async def test_a_strict_run_is_held_before_another_effect(cluster, client, step)
         await run.resolve("keep", call="test_deploys.think")
         await run.result(timeout_s=100)
     assert set(happened) == {"refund old"}
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        falls_back,
+        tallystick.step(falls_back),
+        pays_a_default,
+        passes_prompt,
+        lambda: with_prompt(deployed.prompt, is_killed=True),
+    ],
+)
+@simulated()
+async def test_also_if_the_changed_step_fails_or_has_the_effect_inside_it(cluster, client, step):
+    run = await killed_in(cluster, client, step)
+    async with client.worker(settle, strict=True):
+        await is_held(run)
+        assert happened == ["refund old"]
+        await run.resolve("repeat")
+        await run.result(timeout_s=100)
+    assert len(happened) == 2
+
+
+@simulated()
+async def test_a_run_warns_if_it_keeps_the_key_of_an_unfinished_effect(cluster, client):
+    @tallystick.step
+    async def charge(amount, *, effect_key):
+        await hang_at_first()
+
+    run = await killed_in(cluster, client, lambda: charge(deployed.prompt))
+    async with client.worker(settle, strict=True):
+        await is_held(run)
+        await run.resolve("keep")
+        await run.result(timeout_s=100)
+    assert ["that never finished" in each for each in (await run.info()).warnings] == [True]
 
 
 @pytest.mark.parametrize("step", [chooses, pays_itself, reports])
@@ -99,9 +190,10 @@ async def test_any_other_run_warns(cluster, client, step):
     assert any("has returned another result" in each for each in (await run.info()).warnings)
 
 
+@pytest.mark.parametrize("step", [thinks_in_parallel, fails_as_before])
 @simulated()
-async def test_a_new_call_that_overtakes_a_stored_one_does_not_replace_it(cluster, client):
-    run = await killed_in(cluster, client, thinks_in_parallel)
+async def test_an_unchanged_call_before_a_stored_one_does_not_replace_it(cluster, client, step):
+    run = await killed_in(cluster, client, step)
     async with client.worker(settle, strict=True):
         assert await run.result(timeout_s=100) == ["first", "second"]
     assert (await run.info()).warnings == ()

@@ -389,11 +389,20 @@ class Divergence:
                     f"`keep` has given {call.label} a stored call for which the model had chosen other arguments. If "
                     "these were different calls, the new one hasn't happened, and the model may repeat the stored one"
                 )
+            elif call.effect == STEP or call.caller.scope.run.replay.reads_key(call.label):
+                self._warn_if_unfinished(call, decision.stored)
             await self._keep(call, decision.stored, decision.hold)
         else:
             keys = (repeat_key(each) for each in passed if not self.candidates.was_passed_by_repeat(each))
             key = decision.stored.id if decision.is_named else next(keys, digest_of([call.name]))
             self._notes.add(DIVERGED, key, {"new": call.name, "names": self._notes.drop([decision.hold])})
+
+    def _warn_if_unfinished(self, call: Call, kept: StoredCall) -> None:
+        if not call.caller.scope.run.replay.has_result(kept.name) and not (kept.step and kept.step.is_completed):
+            self._notes.warn(
+                f"`keep` has given a changed call of {call.label} the effect key of a stored call that never finished. "
+                "If that one had taken effect, the run's result may not describe what has happened, so check it"
+            )
 
     def follows_failure(self, stored: StoredCall) -> bool:
         """Return whether the code made a call after an error that it had put off, and that a retry has forgotten."""

@@ -60,6 +60,8 @@ class OutdatedDecisions:
         self._changed_turns: dict[StoredCall, str] = {}
         self._reuse_keys: set[str] = set()
         """The steps, tools and nodes that may use their keys for new results, after a decision or a warning."""
+        self._without_effects: set[str] = set()
+        """The passed steps that have no open effect inside them, so that a long loop doesn't repeat that search."""
         self._checked: dict[str, tuple[int, ...]] = {}
         self._skips_nothing: set[tuple[str, int]] = set()
         """Both say in which states a kind of effect has passed a check, so a long loop doesn't repeat the search."""
@@ -131,7 +133,7 @@ class OutdatedDecisions:
                 "older than that result. Check whether the person has approved what the run has done next. If the "
                 "question shows everything that it is about, a retry asks again when that changes"
             )
-        for scope in filter(self._has_changes, call.caller.scope.chain[1:]):
+        for scope in call.caller.scope.chain[1:] if self._replay.control and not self._replay.before_cancel else ():
             await self._check_inner_effect(call, scope)
         if not self._has_changes(root) or self._checked.get(call.label) == (state := self._state(root)):
             return
@@ -165,10 +167,25 @@ class OutdatedDecisions:
             await self._accept(scope)
         elif effects := await self._after_other_tasks(partial(self._effects_of_replaced, call, scope)):
             await self._stop_after_change(call, scope, effects[0], _passing(effects[0]))
+        elif effects := await self._after_other_tasks(partial(self._effects_of_former, call, scope)):
+            problem = (
+                f"it calls {function_in(scope.inside)} with other arguments than before, and that step now calls "
+                f"{call.label} {_passing(effects[0])}"
+            )
+            await self._stop(call, effects[0], problem, [each.id for each in effects])
 
-    async def check_inner_result(self, call: Call) -> None:
-        """Check a result that the code of a step, a tool or a node is about to get."""
-        if not self._has_changes(scope := call.caller.scope):
+    async def _effects_of_former(self, call: Call, scope: Scope) -> list[StoredCall]:
+        """Return the effects inside the stored calls that the step around a new effect may be replacing."""
+        if not (former := {each.id for each in await self._steps.former_calls(scope)} - self._without_effects):
+            return []
+        effects = await self._unasked_effects(scope.chain[-2], former)
+        if not (effects := self._not_accepted(effects)):
+            self._without_effects |= former
+        return [] if _has_same_kind(effects, call) else effects
+
+    async def check_inner_outcome(self, call: Call) -> None:
+        """Check a result or an error that the code of a step, a tool or a node is about to get."""
+        if not ((scope := call.caller.scope).inside and self._has_changes(scope)):
             return
         if self._steps.is_suspect(call):
             await self._check_own_key(call)
@@ -195,7 +212,8 @@ class OutdatedDecisions:
             with scope.order.looking():
                 return [each.old for each in await self._steps.find(scope) if each.name == call.name]
 
-        decision, is_open = None, scope.has_taken_key and scope.id not in self._reuse_keys
+        has_key = scope.has_taken_key or self._replay.reads_key(function_in(scope.inside))
+        decision, is_open = None, has_key and scope.id not in self._reuse_keys
         async with cast("Control", self._replay.control).calling(scope):
             if is_open and (steps := await self._after_other_tasks(replaced)):
                 problem = (
@@ -325,12 +343,15 @@ class OutdatedDecisions:
     async def _passed_effects(self, call: Call, scope: Scope, found: list[Replacement]) -> list[StoredCall]:
         if not found:
             return []
+        effects = await self._unasked_effects(scope, {scope.id} if scope.inside else None)
+        return [] if _has_same_kind(effects, call) else _between(found, effects)
+
+    async def _unasked_effects(self, scope: Scope, inside: set[str] | None) -> list[StoredCall]:
+        """Return the effects that the code hasn't asked for. `inside` limits them to those in steps with these ids."""
         candidates = self._replay.divergence.candidates
-        own = [each for each in await candidates.unasked(scope) if scope.id in ("", *each.origin.outer_ids)]
-        effects = await candidates.unasked_effects(own, scope, with_unmarked=True)
-        if any(each.label == stored_label(call.label) for each in effects):
-            return []  # The code says what identifies these calls, so they are items that come in another order.
-        return _between(found, effects)
+        unasked = await candidates.unasked(scope)
+        own = [each for each in unasked if inside is None or not inside.isdisjoint(each.origin.outer_ids)]
+        return await candidates.unasked_effects(own, scope, with_unmarked=True)
 
     async def _used_effects(self, root: Scope) -> list[StoredCall]:
         return _between(await self._unreported(root), self._effects)
@@ -367,8 +388,9 @@ class OutdatedDecisions:
         return [each for each in calls if each.id not in accepted]
 
     async def _undecided(self, scope: Scope) -> list[Replacement]:
-        accepted = self._accepted()
-        return [each for each in await self._steps.find(scope) if digest_of(each.name) not in accepted]
+        found = await self._steps.find(scope)
+        accepted = self._accepted() if found else ()
+        return [each for each in found if digest_of(each.name) not in accepted]
 
     def _accepted(self) -> set[str]:
         return {each for note in self._notes.of_kind(REPLACED) for each in note.value.get("accepted", ())}
@@ -483,6 +505,11 @@ def _sleep_key(name: str) -> str:
 
 def _is_in_turn(scope: Scope) -> bool:
     return any(not is_of_program(scope, function_in(each.inside)) for each in scope.chain[1:])
+
+
+def _has_same_kind(passed: list[StoredCall], call: Call) -> bool:
+    """In that case, the code says what identifies these calls, so they are items that come in another order."""
+    return any(each.label == stored_label(call.label) for each in passed)
 
 
 def _passing(effect: StoredCall) -> str:

@@ -1,7 +1,7 @@
 """Find the stored steps whose results a replay no longer gets.
 
-A stored step is replaced if the code passes over it, and gets another result from a later call of the same function, as
-after a deploy has changed a prompt. `outdated_decisions.py` checks what has followed the earlier result.
+A stored step is replaced if the code passes over it, and a later call of the same function fails or has another
+result, as after a deploy has changed a prompt. `outdated_decisions.py` checks what has followed the earlier result.
 
 A person can let the changed step of a held run keep its stored result, which its later calls then get again.
 """
@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.changes.candidates import is_of_program
-from tallystick.runs.identity import ASK, stored_label
+from tallystick.runs.identity import ASK, function_in, stored_label
 from tallystick.runs.notes import FAILURE, KEPT, REPLACED
 from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import Scope
@@ -70,6 +70,10 @@ class _Result(NamedTuple):
     is_parallel: bool
     task: int
 
+    def follows(self, stored: StoredCall) -> bool:
+        """A call that has failed may have no epoch, since its begin needn't be stored."""
+        return stored.epoch < self.epoch and stored.seq < self.seq
+
 
 @dataclass(slots=True)
 class _Results:
@@ -95,8 +99,8 @@ class ReplacedSteps:
         self._turns: list[Replacement] = []
         self._digests: dict[str, str] = {}
 
-    def call_returns(self, call: Call) -> None:
-        """Record that the code gets the result of a call."""
+    def call_ends(self, call: Call, *, has_failed: bool) -> None:
+        """Record that the code gets the result of a call, or its stored error."""
         scope, label = call.caller.scope, call.label
         if not call.step or call.effect or not (self._replay.control and is_of_program(scope, label)):
             return
@@ -104,10 +108,11 @@ class ReplacedSteps:
         epoch = stored.epoch if stored and call.outcome_seq else math.inf
         task = results.tasks.setdefault(calling_task(), len(results.every))
         result = _Result(label, call.name, call.outcome_seq or math.inf, epoch, _is_parallel(scope), task)
-        results.every.append(result)
+        if not has_failed:
+            results.every.append(result)
         oldest = self._stored.oldest_unasked(scope.chain[0], label)
         has_room = call.outcome_seq or results.new_suspects[label] < len(self._stored.with_label(label))
-        if oldest and oldest.epoch < epoch and has_room:
+        if oldest and result.follows(oldest) and has_room:
             results.new_suspects[label] += not call.outcome_seq
             results.suspects.append(result)
 
@@ -144,7 +149,7 @@ class ReplacedSteps:
         for new in list(self._results(scope).suspects):
             if (passed := by_label.get(new.label)) is None:
                 passed = by_label[new.label] = deque(await self.passed(scope, new.label))
-            if passed and passed[0].epoch < new.epoch and await self._differ(old := passed.popleft(), new):
+            if passed and new.follows(passed[0]) and await self._differ(old := passed.popleft(), new):
                 found.append(Replacement(old, new.name, new.seq))
         return found
 
@@ -170,15 +175,27 @@ class ReplacedSteps:
 
     async def passed(self, scope: Scope, label: str) -> list[StoredCall]:
         """Return the finished calls of a step that the code hasn't asked for, and that unchanged code wouldn't skip."""
-        steps = [
-            each
-            for each in await self._stored.unasked(scope, label)
-            if self._replay.has_result(each.name)
-            and each.origin.scope_id == scope.id
-            and not (each.origin.is_skippable or self._notes.follows_retried_failure(each.seq))
-        ]
+        unasked = await self._stored.unasked(scope, label)
+        steps = [each for each in unasked if self._replay.has_result(each.name) and self._is_due(each, scope)]
         inner = await self._stored.inside_asked_steps(steps, scope)
         return [each for each in steps if each not in inner]
+
+    async def former_calls(self, scope: Scope) -> list[StoredCall]:
+        """Return the calls of a scope's step that the code around it has passed over, whether or not they finished."""
+        outer, label = scope.chain[-2], function_in(scope.inside)
+        if not (is_of_program(scope, label) and self._stored.may_have_unasked(outer, label)):
+            return []
+        own = self._stored.get(scope.inside)
+        return [
+            each
+            for each in await self._stored.unasked(outer, label)
+            if each.step and self._is_due(each, outer) and not (own and own.step and own.epoch <= each.epoch)
+        ]
+
+    def _is_due(self, stored: StoredCall, scope: Scope) -> bool:
+        """Return whether unchanged code in a scope would ask for a stored call."""
+        may_skip = stored.origin.is_skippable or self._notes.follows_retried_failure(stored.seq)
+        return stored.origin.scope_id == scope.id and not may_skip
 
     async def added_or_removed(self, scope: Scope, count: int, since_seq: float) -> list[StoredCall]:
         """Compare the first results in a scope with those that were stored before a seq, and return the difference.
