@@ -167,20 +167,20 @@ class OutdatedDecisions:
             await self._accept(scope)
         elif effects := await self._after_other_tasks(partial(self._effects_of_replaced, call, scope)):
             await self._stop_after_change(call, scope, effects[0], _passing(effects[0]))
-        elif effects := await self._after_other_tasks(partial(self._effects_of_former, call, scope)):
+        elif effects := await self._after_other_tasks(partial(self._effects_in_passed_steps, call, scope)):
             problem = (
                 f"it calls {function_in(scope.inside)} with other arguments than before, and that step now calls "
                 f"{call.label} {_passing(effects[0])}"
             )
             await self._stop(call, effects[0], problem, [each.id for each in effects])
 
-    async def _effects_of_former(self, call: Call, scope: Scope) -> list[StoredCall]:
+    async def _effects_in_passed_steps(self, call: Call, scope: Scope) -> list[StoredCall]:
         """Return the effects inside the stored calls that the step around a new effect may be replacing."""
-        if not (former := {each.id for each in await self._steps.former_calls(scope)} - self._without_effects):
+        if not (steps := {each.id for each in await self._steps.passed_around(scope)} - self._without_effects):
             return []
-        effects = await self._unasked_effects(scope.chain[-2], former)
+        effects = await self._unasked_effects(scope.chain[-2], steps)
         if not (effects := self._not_accepted(effects)):
-            self._without_effects |= former
+            self._without_effects |= steps
         return [] if _has_same_kind(effects, call) else effects
 
     async def check_inner_outcome(self, call: Call) -> None:
@@ -215,16 +215,17 @@ class OutdatedDecisions:
         has_key = scope.has_taken_key or self._replay.reads_key(function_in(scope.inside))
         decision, is_open = None, has_key and scope.id not in self._reuse_keys
         async with cast("Control", self._replay.control).calling(scope):
-            if is_open and (steps := await self._after_other_tasks(replaced)):
+            if not (steps := await (self._after_other_tasks(replaced) if is_open else replaced())):
+                return
+            if is_open:
                 problem = (
                     f"a changed call of {call.label} has returned another result inside {function_in(scope.inside)}, "
                     "which has already taken its effect_key. It may now use that key for another effect"
                 )
                 decision = await self._decide(call, replace(steps[0], can_be_kept=False), problem)
                 self._reuse_keys.add(scope.id)
-        # A key that the code takes from here on belongs to the new result.
-        self._notes.replace(REPLACED, key, {}, [decision.hold] if decision else [])
-        if scope.id in self._reuse_keys:
+            # A key that the code takes from here on belongs to the new result.
+            self._notes.replace(REPLACED, key, {}, [decision.hold] if decision else [])
             await self._notes.write()
 
     async def _check_cleanup(self, call: Call) -> None:

@@ -81,7 +81,8 @@ class _Results:
 
     Attributes:
         suspects: those that came while an older stored call of their function may have been unasked.
-        new_suspects: by label, how many of those this execution has made.
+        new_suspects: for each of their labels, how many of those this execution has made.
+        tasks: a number for each task or thread that has got a result.
     """
 
     every: list[_Result] = field(default_factory=list)
@@ -145,10 +146,11 @@ class ReplacedSteps:
     async def find(self, scope: Scope) -> list[Replacement]:
         """Pair each function's passed calls with those of later executions, and return the pairs that differ."""
         found = [each for each in self._turns if each.old.is_unasked(scope) and not scope.inside]
-        by_label: dict[str, deque[StoredCall]] = {}
-        for new in list(self._results(scope).suspects):
-            if (passed := by_label.get(new.label)) is None:
-                passed = by_label[new.label] = deque(await self.passed(scope, new.label))
+        suspects, labels = self._results(scope).suspects, [*self._results(scope).new_suspects]
+        by_label = {label: deque(await self.passed(scope, label)) for label in labels}
+        # Most suspects have only followed the calls inside finished steps, and a long loop mustn't search them all.
+        for new in list(suspects) if any(by_label.values()) else ():
+            passed = by_label.get(new.label)
             if passed and new.follows(passed[0]) and await self._differ(old := passed.popleft(), new):
                 found.append(Replacement(old, new.name, new.seq))
         return found
@@ -180,7 +182,7 @@ class ReplacedSteps:
         inner = await self._stored.inside_asked_steps(steps, scope)
         return [each for each in steps if each not in inner]
 
-    async def former_calls(self, scope: Scope) -> list[StoredCall]:
+    async def passed_around(self, scope: Scope) -> list[StoredCall]:
         """Return the calls of a scope's step that the code around it has passed over, whether or not they finished."""
         outer, label = scope.chain[-2], function_in(scope.inside)
         if not (is_of_program(scope, label) and self._stored.may_have_unasked(outer, label)):
