@@ -608,7 +608,9 @@ def test_the_check_names_the_effects_of_an_interrupted_node_as_unchecked(is_one_
         async with client.worker(job):
             await has_status(await client.agent("ann").start(job), "waiting")
         (result,) = await client.check_runs(job)
-        assert (result.is_safe, len(result.unchecked)) == (True, int(is_one_node))
+        assert result.is_safe
+        labels = [each.partition(":")[0] for each in result.unchecked]
+        assert labels == (["test_run_graph.charge", "task/buy"] if is_one_node else ["task/review"])
 
     deploy(path("buy", "review", buy=buy))
     simulate(scenario)
