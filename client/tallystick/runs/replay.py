@@ -74,7 +74,13 @@ from tallystick.runs.races.contestants import (
 from tallystick.runs.races.loose_ends import warn_if_repeated
 from tallystick.runs.retries.after_error import AfterError
 from tallystick.runs.retries.dropped_effects import Effects
-from tallystick.runs.retries.failed_calls import replayed_error, store_failure, to_try_again, warn_before_attempt
+from tallystick.runs.retries.failed_calls import (
+    forget_inner_failures,
+    replayed_error,
+    store_failure,
+    to_try_again,
+    warn_before_attempt,
+)
 from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel, replaces_cancel
 from tallystick.runs.retry import RetryPolicy, mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
@@ -361,6 +367,8 @@ class Replay:
             if self.control:
                 await self.control.call_was_made(call, error)
             if scope.failures.has_ended or scope.run.has_ended:
+                if isinstance(error, Exception):
+                    await forget_inner_failures(call)
                 return  # The code has left this call behind.
             if isinstance(error, Exception) or (error is not None and call.has_raised_cancel):
                 await store_failure(call, error)

@@ -15,7 +15,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
 from tallystick.runs.identity import CHILD, function_in
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, Note
-from tallystick.runs.retries.failures import EFFECT_AFTER, FALLBACK_IN, Failure, only_wraps
+from tallystick.runs.retries.failures import EFFECT_AFTER, FALLBACK_IN, STEP_AFTER, Failure, only_wraps
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import EFFECTS
@@ -45,6 +45,15 @@ async def store_failure(call: Call, error: BaseException) -> None:
     if not (call.is_poll or isinstance(error, TallystickError)):
         with suppress(TallystickError):  # The note stays unwritten, and no call begins before it is stored.
             await replay.notes.write()
+
+
+async def forget_inner_failures(call: Call) -> None:
+    """Take a failed step whose error nobody gets. It is made again, and mustn't then get the errors of this attempt."""
+    run = call.caller.scope.run
+    if call.to_forget and not run.has_ended:
+        warn_before_attempt(call)
+        with suppress(TallystickError):
+            await run.replay.notes.forget(call.to_forget)
 
 
 def replayed_error(call: Call, failure: Note) -> BaseException:
@@ -134,7 +143,7 @@ def cleanup_warnings(label: str, cleanups: Mapping[str, str]) -> Iterator[str]:
     """Yield the warnings for another attempt at a step, given the `Failures.cleanups` of its last error."""
     if step := cleanups.get(FALLBACK_IN):
         yield FALLBACK_WARNING.format(step)
-    if cleanup := cleanups.get(EFFECT_AFTER):
+    if cleanup := cleanups.get(EFFECT_AFTER) or cleanups.get(STEP_AFTER):  # An undo often has no effect key.
         yield (
             f"{label} is tried again, although it has called {cleanup} after its error. If that has undone earlier "
             "steps, they aren't made again, and if it was a fallback, both ways may have taken effect. Check the "
