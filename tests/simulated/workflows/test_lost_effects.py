@@ -419,3 +419,66 @@ async def test_a_second_keep_of_the_same_call_needs_its_name_and_replaces_the_fi
             await run.resolve("repeat", hold=info.hold)
         await run.result(timeout_s=600)
     assert happened == ["old to ann", "new to bob"]
+
+
+@pytest.mark.parametrize("has_outer_step", [False, True])
+@simulated()
+async def test_a_retry_repeats_the_failed_call_inside_a_step_that_the_code_had_left(cluster, client, has_outer_step):
+    @tallystick.step(attempts=1)
+    async def fetch(number):
+        await asyncio.sleep(number)
+        if "mended" not in happened:
+            raise ConnectionError if number else ValueError
+
+    @tallystick.step
+    async def branch(number):
+        await fetch(number)
+
+    async def body(_agent):
+        try:
+            await asyncio.gather(branch(0), branch(1))
+        except ConnectionError:
+            return "fallback"
+        return "normal"
+
+    async def in_step(_agent):
+        @tallystick.step(attempts=1)
+        async def both():
+            return await body(None)
+
+        return await both()
+
+    await warnings_of(client, in_step if has_outer_step else body, "failed")
+    happened.append("mended")
+    async with client.worker(program):
+        await (run := client.agent("a").get_run("run")).retry()
+        assert await run.result(timeout_s=100) == "normal"
+
+
+@simulated()
+async def test_a_step_warns_if_it_is_tried_again_after_an_undo_without_a_key(cluster, client):
+    @tallystick.step
+    async def works_under_lock():
+        await note("lock")
+        try:
+            await fails_once.__wrapped__("work")
+        finally:
+            await note("unlock")
+
+    warnings = await warnings_of(client, lambda _: works_under_lock())
+    assert ["is tried again, although it has called" in each for each in warnings] == [True]
+
+
+@pytest.mark.parametrize(("key", "fails_first", "balance"), [(None, False, 20), ("k", False, 10), (None, True, 10)])
+@simulated()
+async def test_a_step_warns_if_its_next_attempt_appends_again(cluster, client, key, fails_first, balance):
+    @tallystick.step
+    async def credit():
+        if fails_first:
+            await fails_once.__wrapped__("bank")
+        await tallystick.current_run().agent.append(tallystick.ops.increment("/balance", 10), idempotency_key=key)
+        await fails_once.__wrapped__("bank")
+
+    warnings = await warnings_of(client, lambda _: credit())
+    assert await client.agent("a").get_state() == {"balance": balance}
+    assert ["may be applied twice" in each for each in warnings] == [True] * (balance == 20)
