@@ -108,7 +108,7 @@ def test_the_yes_counts_after_a_rollback():
     async def then(_client, run):
         await is_held(run)
         code.prompt = "old"
-        await asyncio.sleep(HOLD_S)
+        await run.result(timeout_s=HOLD_S + 60)
 
     outcome = after_new_prompt(sequence(asks_first), then)
     assert (outcome.sent, outcome.warnings) == (["old"], ())
