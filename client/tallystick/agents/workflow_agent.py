@@ -16,7 +16,6 @@ from tallystick.errors import Invalid, Reason, Refused
 from tallystick.history.diff import diff
 from tallystick.runs.agent_step import Effect
 from tallystick.runs.changes.former_calls import Values
-from tallystick.runs.identity import function_in
 from tallystick.runs.json_conversion import from_json
 from tallystick.runs.log import AgentLog
 from tallystick.runs.scope import CURRENT, Scope
@@ -129,27 +128,14 @@ def _outside_steps(agent: Agent) -> tuple[Execution, Scope] | None:
     return (execution, scope) if execution.agent == (agent.namespace, agent.name, agent.branch) else None
 
 
-def _warn_of_second_append() -> None:
-    """Take an append inside a step. Nothing records that, so each attempt at the step makes it again."""
-    scope = CURRENT.get()
-    if scope is None or not scope.inside or (execution := execution_of(scope)) is None or scope.run.has_ended:
-        return
-    replay = scope.run.replay
-    first_attempt = execution.appending_steps.setdefault(scope.inside, scope.attempt)
-    if first_attempt != scope.attempt or ((stored := replay.stored.get(scope.inside)) and stored.step):
-        replay.notes.warn(
-            f"step {function_in(scope.inside)} runs again and appends to its agent, so that change may be applied "
-            "twice. Give the step the parameter `state` instead, or give the append an idempotency_key"
-        )
-
-
 def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
     @functools.wraps(write)
     async def recorded(self: WorkflowAgent, /, *args: object, **options: Any) -> object:
         if (found := _outside_steps(self)) is None:
             is_guarded = options.get("idempotency_key") or options.get("expected_seq") is not None
-            if write in (Agent.append, Agent.append_many) and not is_guarded:
-                _warn_of_second_append()
+            may_repeat = write in (Agent.append, Agent.append_many) and not is_guarded
+            if may_repeat and (scope := CURRENT.get()) and scope.effects and not scope.run.has_ended:
+                await scope.effects.before_append()
             return await write(self, *args, **options)
         if options.get("expected_seq") is not None:
             raise Invalid(

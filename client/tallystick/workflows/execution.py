@@ -136,8 +136,6 @@ class Execution:
         self.id: Final = stored.id
         self.number: Final = stored.number
         self.retries: Final = stored.retries
-        self.appending_steps: Final[dict[str, int]] = {}
-        """By the name of a step, the attempt in which it has first appended to the run's agent."""
         self.agent: Final = (agent.namespace, agent.name, agent.branch)
         self.gate: Final = PauseGate()
         self.is_strict: Final = is_strict or workflow.strict

@@ -9,6 +9,7 @@ import pytest
 import tallystick
 from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, note, simulated
 from tests.simulated.workflows.test_deploys import is_held
+from tests.wait import until
 
 pytestmark = pytest.mark.slow
 
@@ -482,3 +483,29 @@ async def test_a_step_warns_if_its_next_attempt_appends_again(cluster, client, k
     warnings = await warnings_of(client, lambda _: credit())
     assert await client.agent("a").get_state() == {"balance": balance}
     assert ["may be applied twice" in each for each in warnings] == [True] * (balance == 20)
+
+
+@pytest.mark.parametrize("has_appended", [False, True])
+@simulated()
+async def test_after_a_kill_a_step_warns_only_if_it_had_appended(cluster, client, has_appended):
+    async def stop_once():
+        if "stopped" not in happened:
+            happened.append("stopped")
+            await asyncio.Event().wait()
+
+    @tallystick.step
+    async def credit():
+        if not has_appended:
+            await note("begun")
+            await stop_once()
+        await tallystick.current_run().agent.append(tallystick.ops.increment("/balance", 10))
+        await stop_once()
+
+    PROGRAM["body"] = lambda _: credit()
+    async with killed_afterwards(cluster, program):
+        run = await client.agent("a").start(program, id="run")
+        await until(lambda: "stopped" in happened)
+    async with client.worker(program):
+        await run.result(timeout_s=100)
+    assert await client.agent("a").get_state() == {"balance": 20 if has_appended else 10}
+    assert ["may be applied twice" in each for each in (await run.info()).warnings] == [True] * has_appended

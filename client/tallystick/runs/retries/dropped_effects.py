@@ -14,7 +14,7 @@ from tallystick.runs.identity import CHILD, ONCE
 from tallystick.runs.notes import BEGUN, DIVERGED, NoteList
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_around
-from tallystick.runs.scope import Action, Scope, write_notes_beside
+from tallystick.runs.scope import Action, Scope, outside_runs, write_notes_beside
 from tallystick.runs.stored_calls import StoredCall
 
 NOTED_EFFECTS: Final = 100
@@ -35,11 +35,12 @@ class Effects:
         self._in_handlers = NoteList(self._notes, ["effects in handlers", scope.identity])
         self._handled: list[BaseException] = []
         self._names: set[str] = set()
+        self._has_appended = False
         self._unnoted: list[tuple[NoteList, str]] = [(self._noted, scope.identity)] if had_own_key else []
         scope.had_key = lambda: had_own_key or [scope.identity] in self._noted.values()
 
     def add(self, action: Action) -> None:
-        """Take a call in the attempt, or in one of its steps. Any thread may call this."""
+        """Record a call in the attempt, or in one of its steps. Any thread may call this."""
         if not (action.uses_key or action.name.startswith(ONCE) or action.label.startswith((*ADDRESSED, CHILD))):
             return
         scope, own = self._scope, self._scope.identity
@@ -60,6 +61,20 @@ class Effects:
             self._note()
         else:
             scope.run.loop.call_soon_threadsafe(self._note)
+
+    async def before_append(self) -> None:
+        """Store that the step appends to its agent without a key, or warn if an earlier attempt has done so."""
+        key = digest_of(["appends", self._scope.identity])
+        if not self._notes.get(BEGUN, key):
+            self._notes.add(BEGUN, key, {})
+        elif not self._has_appended:
+            self._notes.warn(
+                f"{self._label} runs again and appends to its agent, so that change may be applied twice. Give the "
+                "step the parameter `state` instead, or give the append an idempotency_key"
+            )
+        self._has_appended = True
+        with outside_runs():
+            await self._notes.write()
 
     async def around(self, function: Callable[[], Awaitable[JSON]]) -> JSON:
         """Make the attempt, and check its end."""
