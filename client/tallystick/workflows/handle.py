@@ -234,8 +234,8 @@ class RunHandle(Generic[ResultT]):
 
         Args:
             decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
-                made with its effect key, and the run gets a warning. With "repeat", the call is made with a new key, or
-                gets the run's cancel.
+                made with its effect key, and a step then gives the run a warning. With "repeat", the run continues as
+                its `detail` says. A changed call is then made with a new key, or gets the run's cancel.
             call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit, or
                 if that call may belong to other work, as after a retry. Without it, "repeat" replaces no stored call,
                 so the run is also held at its next effect of that kind. If `detail` offers it, "keep" also takes the

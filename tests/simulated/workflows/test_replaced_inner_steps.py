@@ -167,6 +167,14 @@ async def test_also_if_the_changed_step_fails_or_has_the_effect_inside_it(cluste
     assert len(happened) == 2
 
 
+@pytest.mark.parametrize("step", [falls_back, pays_a_default])
+@simulated()
+async def test_the_hold_says_that_the_changed_step_has_failed(cluster, client, step):
+    run = await killed_in(cluster, client, step)
+    async with client.worker(settle, strict=True):
+        assert "picky has failed" in (await is_held(run)).detail
+
+
 @simulated()
 async def test_a_run_warns_if_it_keeps_the_key_of_an_unfinished_effect(cluster, client):
     @tallystick.step

@@ -22,7 +22,7 @@ from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.changes.lost_questions import SkippedQuestions
 from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement
 from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, RESULT, RESULTS, WAIT_FOR, function_in, stored_label
-from tallystick.runs.notes import BEGUN, DIVERGED, REPLACED, WAIT
+from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, REPLACED, WAIT
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
@@ -212,21 +212,24 @@ class OutdatedDecisions:
             with scope.order.looking():
                 return [each.old for each in await self._steps.find(scope) if each.name == call.name]
 
+        async def note(decision: Decision | None) -> None:
+            self._notes.replace(REPLACED, key, {}, [decision.hold] if decision else [])
+            await self._notes.write()
+
         has_key = scope.has_taken_key or self._replay.reads_key(function_in(scope.inside))
-        decision, is_open = None, has_key and scope.id not in self._reuse_keys
         async with cast("Control", self._replay.control).calling(scope):
-            if not (steps := await (self._after_other_tasks(replaced) if is_open else replaced())):
-                return
-            if is_open:
+            if not has_key or scope.id in self._reuse_keys:
+                if await replaced():
+                    await note(None)  # A key that the code takes from here on belongs to the new result.
+            elif steps := await self._after_other_tasks(replaced):
+                ending = _ending(has_failed=self._notes.get(FAILURE, call.key) is not None)
                 problem = (
-                    f"a changed call of {call.label} has returned another result inside {function_in(scope.inside)}, "
-                    "which has already taken its effect_key. It may now use that key for another effect"
+                    f"a changed call of {call.label} has {ending} inside {function_in(scope.inside)}, which has "
+                    "already taken its effect_key. It may now use that key for another effect"
                 )
                 decision = await self._decide(call, replace(steps[0], can_be_kept=False), problem)
                 self._reuse_keys.add(scope.id)
-            # A key that the code takes from here on belongs to the new result.
-            self._notes.replace(REPLACED, key, {}, [decision.hold] if decision else [])
-            await self._notes.write()
+                await note(decision)
 
     async def _check_cleanup(self, call: Call) -> None:
         """Even `keep` doesn't give a cleanup the result with which the kept effect was made."""
@@ -371,7 +374,8 @@ class OutdatedDecisions:
     async def _stop_after_change(self, call: Call, scope: Scope, stored: StoredCall, how: str) -> None:
         found = await self._undecided(scope)
         changed = ", ".join(sorted({each.old.label for each in found}))
-        problem = f"a changed call of {changed} has returned another result, and it now calls {call.label} {how}"
+        ending = _ending(has_failed=all(each.has_failed for each in found))
+        problem = f"a changed call of {changed} has {ending}, and it now calls {call.label} {how}"
         await self._stop(call, stored, problem, [digest_of(each.name) for each in found])
 
     async def _stop(self, call: Call, stored: StoredCall, problem: str, ids: list[str]) -> None:
@@ -511,6 +515,10 @@ def _is_in_turn(scope: Scope) -> bool:
 def _has_same_kind(passed: list[StoredCall], call: Call) -> bool:
     """In that case, the code says what identifies these calls, so they are items that come in another order."""
     return any(each.label == stored_label(call.label) for each in passed)
+
+
+def _ending(*, has_failed: bool) -> str:
+    return "failed" if has_failed else "returned another result"
 
 
 def _passing(effect: StoredCall) -> str:

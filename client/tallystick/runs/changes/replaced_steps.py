@@ -38,6 +38,7 @@ class Replacement(NamedTuple):
     name: str
     seq: float
     is_turn: bool = False
+    has_failed: bool = False
 
     def surrounds(self, seq: float) -> bool:
         return self.old.seq < seq < self.seq
@@ -69,6 +70,7 @@ class _Result(NamedTuple):
     epoch: float
     is_parallel: bool
     task: int
+    has_failed: bool
 
     def follows(self, stored: StoredCall) -> bool:
         """A call that has failed may have no epoch, since its begin needn't be stored."""
@@ -108,7 +110,7 @@ class ReplacedSteps:
         results, stored = self._results(scope), self._stored.get(call.name)
         epoch = stored.epoch if stored and call.outcome_seq else math.inf
         task = results.tasks.setdefault(calling_task(), len(results.every))
-        result = _Result(label, call.name, call.outcome_seq or math.inf, epoch, _is_parallel(scope), task)
+        result = _Result(label, call.name, call.outcome_seq or math.inf, epoch, _is_parallel(scope), task, has_failed)
         if not has_failed:
             results.every.append(result)
         oldest = self._stored.oldest_unasked(scope.chain[0], label)
@@ -152,7 +154,7 @@ class ReplacedSteps:
         for new in list(suspects) if any(by_label.values()) else ():
             passed = by_label.get(new.label)
             if passed and new.follows(passed[0]) and await self._differ(old := passed.popleft(), new):
-                found.append(Replacement(old, new.name, new.seq))
+                found.append(Replacement(old, new.name, new.seq, has_failed=new.has_failed))
         return found
 
     async def note_replacements(self, root: Scope) -> None:

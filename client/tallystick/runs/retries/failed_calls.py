@@ -48,7 +48,7 @@ async def store_failure(call: Call, error: BaseException) -> None:
 
 
 async def forget_inner_failures(call: Call) -> None:
-    """Take a failed step whose error nobody gets. It is made again, and mustn't then get the errors of this attempt."""
+    """Forget the errors inside a failed step that the code has left behind, so that its next attempt starts afresh."""
     run = call.caller.scope.run
     if call.to_forget and not run.has_ended:
         warn_before_attempt(call)
