@@ -96,8 +96,8 @@ class Replica:
         """
         if self._writer is None:
             raise Unavailable(
-                "cannot edit without a writer id: none is left in the local store, and no node is "
-                "reachable to assign one"
+                "cannot edit without a writer id. Open the context in a `with` or `async with` block first. If it is "
+                "open, no id is left in the local store, and no node is reachable to assign one"
             )
         return self._writer
 
