@@ -251,6 +251,22 @@ class ShiftedTurns:
 
         with_worker(scenario)
 
+    def test_repeat_withdraws_the_open_question_of_the_earlier_turn(self, monkeypatch):
+        async def body(agent):
+            return await self.say(agent, worded("R"))
+
+        async def scenario(cluster, client):
+            run = await deploy_during(client, body)
+            first, second = [each async for each in client.questions()]
+            await client.answer(first.id, value=True, agent="ann")
+            await decide(run, "repeat")
+            assert second.id not in [each.id async for each in client.questions()]
+            await approve_all(cluster, client)
+            assert await run.result(timeout_s=60) == "done: r"
+
+        monkeypatch.setitem(SCRIPTS, "R", [[("refund", 1), ("refund", 2)]])
+        with_worker(scenario)
+
     @pytest.mark.long
     def test_a_rollback_after_repeat_gets_the_earlier_turn(self):
         async def body(agent):

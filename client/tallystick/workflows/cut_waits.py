@@ -64,6 +64,12 @@ class CutWaits:
             if scope.id in note.value["steps"] and not self._replay.has_result(note.value.get("asked_by", "")):
                 self._note(question_id, is_cut=True)
 
+    def close_questions_in(self, step_ids: set[str]) -> None:
+        """Give up the unanswered questions in stored steps that the run passes over. They ask again if it returns."""
+        for question_id, note in list(self._questions.items()):
+            if not step_ids.isdisjoint(note.value["steps"]):
+                self._note(question_id, is_cut=True)
+
     def end_waits(self, scope: Scope, *, is_cut: bool) -> bool:
         """End the waits of the threads in a scope. Return False if the run's cancel or suspension sees to that."""
         is_cleanup = any(self._followed.get(each) for each in scope.chain)

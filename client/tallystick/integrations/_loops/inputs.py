@@ -325,9 +325,11 @@ class LoopInput:
         """
         notes, origin = self._replay.notes, await self._origin_of(turn)
         value = {"new": self._name_at(turn.label, place, self._moves.new_count), "passed": self._mark(self.count)}
-        for each in await self._calls_of_turn(origin):
+        for each in (calls := await self._calls_of_turn(origin)):
             key = each.id if decision.is_named else repeat_key(each)
             notes.add(DIVERGED, key, {**value, "is_effect": bool(each.origin.effect)})
+        if execution := execution_of(self._scope):
+            execution.waits.cuts.close_questions_in({each.id for each in calls})
         self._moves.displace(self._position, Inputs() if decision.is_named else _inputs_in(origin), decision.hold)
         self._take_turn()
         await notes.write()
