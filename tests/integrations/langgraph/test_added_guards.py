@@ -190,3 +190,23 @@ def test_a_run_warns_if_an_added_approval_comes_after_the_effect(how):
         assert ["A no can't undo that effect" in each for each in (await run.info()).warnings] == [True]
 
     simulate(scenario)
+
+
+def test_the_check_reports_an_approval_that_is_added_to_an_open_question():
+    class PayingAndMailing(Model):
+        async def parts(self, _messages):
+            for name in ("pay", "mail"):
+                yield SimpleNamespace(id=name, name=name, arguments={})
+
+    async def mail():
+        """Send a mail."""
+
+    async def scenario(_cluster, client):
+        deploy(agents.create_agent(PayingAndMailing(), [pay, mail], middleware=[asking("pay")]))
+        async with client.worker(chat):
+            await has_status(await client.agent("ann").start(chat, "Pay."), "waiting")
+        assert (await client.check_runs(chat))[0].is_unchanged
+        deploy(agents.create_agent(PayingAndMailing(), [pay, mail], middleware=[asking("pay", "mail")]))
+        assert "needed for tool/mail" in (await client.check_runs(chat))[0].problem
+
+    simulate(scenario)

@@ -36,7 +36,7 @@ _NODE: Final = "HumanInTheLoopMiddleware.after_model"
 
 
 async def check_approvals(root: Pregel[Any], shape: Shape, config: RunnableConfig, context: object) -> None:
-    """Raise `Invalid` if a graph or subgraph would skip a stored approval. `shape` is that of the earlier graph."""
+    """Raise `Invalid` if a graph or subgraph would skip or change a stored approval. `shape` is the earlier one."""
 
     async def check(graph: Any, old: Shape, state: StateSnapshot) -> None:
         for task in state.tasks:
@@ -49,6 +49,11 @@ async def check_approvals(root: Pregel[Any], shape: Shape, config: RunnableConfi
                 needed = await _tools_to_approve(root, graph, state, config, context)
                 if lost := set(tools_in(asked)) - needed.keys():
                     raise lost_answer_error(f"tool/{min(lost)}")
+                if added := needed.keys() - tools_in(asked):
+                    raise Invalid(
+                        f"an approval is now needed for tool/{min(added)}, which changes a question that is open. The "
+                        "run continues only if that question gets a yes, so let it finish before you deploy"
+                    )
             elif _NODE in old.keys() - graph.nodes and is_asked_per_call(asked):
                 raise lost_answer_error(f"task/{task.name}")
 
