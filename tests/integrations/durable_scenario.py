@@ -19,6 +19,7 @@ import pytest
 import tallystick
 from tallystick.testing import SimCluster
 from tests.simulated.workflows.harness import has_status
+from tests.wait import until
 
 INPUT_TOKENS, OUTPUT_TOKENS = 10, 3
 """The usage that the framework's model reports for each reply."""
@@ -206,6 +207,39 @@ class DurableScenario:
             assert set(world.begun.values()) == {1}
 
         simulate(scenario)
+
+    @pytest.mark.slow
+    def test_a_message_that_is_interrupted_before_its_reply_stays_in_the_conversation(self):
+        async def scenario(_cluster, client):
+            async with client.worker(self.turn):
+                for text in ("first", "second"):
+                    run = await client.agent("ann").start(self.turn, text, if_busy="interrupt")
+                    await until(lambda text=text: world.begun[text, 0])
+                last = await client.agent("ann").start(self.turn, "third", if_busy="interrupt")
+                assert await last.result(timeout_s=60) == "done: third"
+            assert not (await run.info()).warnings
+            return [each.text for each in await self.conversation(client, "ann")]
+
+        assert simulate(scenario) == ["first", "second", "third", "done: third"]
+
+    @pytest.mark.long
+    def test_a_kill_during_an_early_cancel_leaves_the_message_in_the_conversation_once(self):
+        async def scenario(cluster, client, writes):
+            async with _mortal_worker(cluster, self.turn, math.inf):
+                run = await client.agent("ann").start(self.turn, "first")
+                await until(lambda: world.begun["first", 0])
+            await run.cancel()
+            ended = asyncio.gather(run.result(), return_exceptions=True)
+            async with _mortal_worker(cluster, self.turn, writes) as death:
+                await asyncio.wait([death, ended], return_when=asyncio.FIRST_COMPLETED)
+            async with client.worker(self.turn):
+                await has_status(run, "cancelled")
+                assert await self._say(client, "hello") == "done: hello"
+            texts = [each.text for each in await self.conversation(client, "ann")]
+            assert texts == ["first", "hello", "done: hello"], writes
+            return death.done()
+
+        assert next(writes for writes in itertools.count(1) if not simulate(scenario, writes)) > 1
 
     @pytest.mark.slow
     @pytest.mark.long(keep=1)

@@ -4,9 +4,10 @@ import asyncio
 
 import pytest
 
-from tests.integrations.durable_scenario import INPUT_TOKENS, shown_output, simulate
+from tests.integrations.durable_scenario import INPUT_TOKENS, shown_output, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.simulated.workflows.harness import has_status, killed_afterwards
+from tests.wait import until
 
 
 def cut_off(body, *, replies=None, then=None):
@@ -27,6 +28,22 @@ def cut_off(body, *, replies=None, then=None):
 
     PROGRAM["body"] = body
     return simulate(scenario)
+
+
+def check_interrupted_prompt(turn, conversation, *, is_saved):
+    """Cancel `turn(agent)` while the model answers "hi". The message is saved, or else the run gets a warning."""
+
+    async def scenario(_cluster, client):
+        async with client.worker(replayed):
+            run = await client.agent("ann").start(replayed)
+            await until(lambda: world.begun["hi", 0])
+            await run.cancel()
+            await has_status(run, "cancelled")
+        assert [each.text for each in await conversation(client, "ann")] == ["hi"] * is_saved
+        assert ["the user's message" in each for each in (await run.info()).warnings] == [True] * (not is_saved)
+
+    PROGRAM["body"] = turn
+    simulate(scenario)
 
 
 @pytest.mark.slow

@@ -3,10 +3,12 @@
 import asyncio
 
 import agents
+import pytest
 
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent, run_agent_streamed
+from tests.integrations.openai_agents import test_durable
 from tests.integrations.openai_agents.test_durable import bot
-from tests.integrations.unchecked_replies import UncheckedReplies
+from tests.integrations.unchecked_replies import UncheckedReplies, check_interrupted_prompt
 
 
 class TestPlain(UncheckedReplies):
@@ -20,6 +22,18 @@ class TestPlain(UncheckedReplies):
         session = TallystickSessions(agent.client).session(agent.name)
         await self.run(bot().clone(output_guardrails=[check]), text, session=session)
         return str(await session.get_items())
+
+    @pytest.mark.parametrize("check_s", [0, 100])
+    def test_an_interrupted_message_is_saved_only_once_its_guardrail_has_passed_it(self, check_s):
+        @agents.input_guardrail
+        async def check(*_):
+            return await asyncio.sleep(check_s, agents.GuardrailFunctionOutput(None, tripwire_triggered=False))
+
+        def turn(agent):
+            session = TallystickSessions(agent.client).session(agent.name)
+            return self.run(bot().clone(input_guardrails=[check]), "hi", session=session)
+
+        check_interrupted_prompt(turn, test_durable.TestScenario().conversation, is_saved=check_s == 0)
 
 
 class TestStreamed(TestPlain):

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 from pydantic_ai import Agent, ModelResponse, TextPart, ThinkingPart, ToolCallPart
+from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.models.function import FunctionModel
 
 import tallystick
@@ -19,6 +20,7 @@ from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replay
 from tests.integrations.parallel_errors import ParallelToolSteps
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.subagent_limits import ONE
+from tests.integrations.unchecked_replies import check_interrupted_prompt
 from tests.simulated.workflows.harness import has_status
 from tests.wait import WITHIN_S, until
 
@@ -191,3 +193,24 @@ def test_a_cleanup_can_run_an_agent(shape, kind):
 
     PROGRAM["body"] = body
     simulate(scenario)
+
+
+class Before(AbstractCapability):
+    async def before_model_request(self, _ctx, request_context):
+        return request_context
+
+
+class Around(AbstractCapability):
+    async def wrap_run(self, _ctx, *, handler):
+        return await handler()
+
+
+@pytest.mark.parametrize("hook", [Before, Around])
+def test_an_interrupted_message_is_saved_unless_a_hook_may_still_be_checking_it(hook):
+    async def checked_turn(agent):
+        model = test_durable.ScenarioModel(test_durable.respond)
+        bot = Agent(model, name="bot", capabilities=[hook(), TallystickDurability(stream=False)])
+        async with (store := TallystickConversationStore(agent.client)).turn(agent.name) as loaded:
+            await store.save(await bot.run("hi", conversation=loaded))
+
+    check_interrupted_prompt(checked_turn, conversation, is_saved=hook is Before)

@@ -358,6 +358,10 @@ class Loop:
         if UNRELEASED in results:
             self.warn_of_loss("a hook or guardrail had passed the result of a finished tool call")
 
+    def warn_of_unchecked_prompt(self) -> None:
+        """Give the run a warning that its cancel has kept a user's message out of the conversation."""
+        self.warn_of_loss("its hooks or guardrails had passed the user's message")
+
     def warn_of_loss(self, before: str) -> None:
         """Give the run a warning of something that can't reach the conversation."""
         scope = self.scope or _scope()

@@ -24,6 +24,11 @@ class InputVerdicts:
         self._objection: BaseException | None = None
         self._decided = asyncio.Event()
 
+    @property
+    def have_passed(self) -> bool:
+        """Whether all guardrails have passed the input, or there are none."""
+        return not (self._undecided or self._objection)
+
     def watched(self, run: _Run) -> _Run:
         """Wrap the `run` method of a guardrail that the SDK is about to call."""
 

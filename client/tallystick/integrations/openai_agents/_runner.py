@@ -63,6 +63,11 @@ async def run_agent(
     If a turn is cut off, an answer that output guardrails have yet to pass is neither saved nor left in the run's
     output. A final answer that comes from a tool, as with `stop_on_first_tool`, isn't in the output, so `emit` it.
 
+    If the run is cancelled during the first model call, the session keeps the input, provided that the input guardrails
+    have passed it. Otherwise the run gets a warning. If a turn is cut off before a hosted MCP call has its result, the
+    session has that call's approval as declined, so that the next turn doesn't make the call. The model then learns
+    whether the call may have happened.
+
     Example:
         @tallystick.workflow
         async def turn(agent, text):
@@ -174,6 +179,11 @@ async def _save_so_far(copies: DurableCopies, session: TurnSession | None) -> No
     if (items := copies.tool_items()) or reply:
         await session.store(items, reply)
         copies.loop.note_saved_cut(each.get("output") for each in session.lacking(items))
+    elif is_cancelled(copies.loop.scope):
+        if copies.input_verdicts.have_passed:
+            await session.store_prompt()
+        else:
+            copies.loop.warn_of_unchecked_prompt()
 
 
 def _drop_unchecked(copies: DurableCopies, session: TurnSession | None) -> None:

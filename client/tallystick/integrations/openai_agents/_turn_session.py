@@ -85,7 +85,15 @@ class TurnSession:
 
         A turn that is cut off is added as far as it has got. If a later execution gets further, it adds the rest.
         """
-        self._has_ended |= not (tool_items or reply) or self._loop.has_begun("session/add", None)
+        self._has_ended |= not (tool_items or reply)
+        await self._store(tool_items, reply)
+
+    async def store_prompt(self) -> None:
+        """Add what the session has got of a turn that was cancelled before any tool call, such as its input."""
+        await self._store((), ())
+
+    async def _store(self, tool_items: Sequence[Any], reply: Sequence[Any]) -> None:
+        self._has_ended |= self._loop.has_begun("session/add", None)
         items = self._items + self.lacking(tool_items)
         if not any(each.get("role") == "assistant" for each in self._items[-1:]):
             items += reply

@@ -41,6 +41,11 @@ def has_model_hooks(ctx: RunContext[Any]) -> bool:
     return _has_hooks(ctx, "after_model_request", "wrap_model_request")
 
 
+def has_hooks_around_model(ctx: RunContext[Any]) -> bool:
+    """Return whether a hook can be at work while the model answers."""
+    return _has_hooks(ctx, "wrap_run", "wrap_node_run", "wrap_model_request")
+
+
 def has_output_checks(ctx: RunContext[Any]) -> bool:
     """Return whether a validator, a hook or an output function gets the text of the final reply."""
     decorator, types = getattr(ctx.agent, "output_validator", None), getattr(ctx.agent, "output_type", None)

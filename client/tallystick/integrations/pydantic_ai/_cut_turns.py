@@ -55,10 +55,11 @@ async def save_rest(
                 entries.extend(await store.save(newest, scope=scope))
         return None
 
-    set_last_cut(caller, name, first := next(iter(replies)))
-    note = notes.get(BEGUN, note_key := digest_of(["cut turns", name]))
-    if first not in (turns := note.value["turns"] if note else []):
-        notes.replace(BEGUN, note_key, {"turns": [*turns, first]})
+    if first := next(iter(replies), ""):  # A cancel may have left only the prompt.
+        set_last_cut(caller, name, first)
+        note = notes.get(BEGUN, note_key := digest_of(["cut turns", name]))
+        if first not in (turns := note.value["turns"] if note else []):
+            notes.replace(BEGUN, note_key, {"turns": [*turns, first]})
     # A later execution may get the whole reply in place of a fragment, and must then save again.
     complete = sum(each.kind == "response" and each.state != "interrupted" for each in messages)
     await caller.run.record(caller, "conversation/part", [name, first, complete], append)
@@ -93,7 +94,13 @@ def _unsaved(messages: list[ModelMessage], saved: list[ModelMessage]) -> list[Mo
     rest = messages[at + 1 :]
     if at >= 0 and any(map(has_results, saved[saved_at + 1 : saved_at + 2])):
         return list(dropwhile(has_results, rest))
+    if at < 0 and (prompt := _prompt_in(rest[:1])) and prompt == _prompt_in(saved[-1:]):
+        return rest[1:]  # An earlier execution has saved it before the reply came.
     return rest
+
+
+def _prompt_in(messages: list[ModelMessage]) -> list[object]:
+    return [part.content for each in messages for part in each.parts if part.part_kind == "user-prompt"]
 
 
 def has_results(message: ModelMessage) -> bool:

@@ -69,6 +69,7 @@ from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, checked_tool
 from tallystick.integrations._loops.uncounted_calls import watching_calls
 from tallystick.integrations.pydantic_ai._checks import (
+    has_hooks_around_model,
     has_model_hooks,
     has_output_checks,
     has_tool_hooks,
@@ -112,6 +113,7 @@ class _AgentRun:
     has_tool_calls: bool = False
     is_unchecked: bool = False
     """A hook or validator has yet to pass the last reply."""
+    is_prompt_checked: bool = False
     final_reply: ModelResponse | None = None
     text: ReplyText | None = None
     """That of the last reply, while a hook or validator can still change or reject it."""
@@ -459,6 +461,8 @@ class _Step:
         elif isinstance(kind, durable.ModelRequestId):
             label = f"model/{self.name}"
             _begin_reply(loop, label, place)
+            if running := _RUNNING.get():  # A hook around the request may still be checking the prompt beside it.
+                running.is_prompt_checked = ctx.run_step > 1 or not has_hooks_around_model(ctx)
             if ctx.run_step == 1:
                 loop.check_order(details := _details(ctx, ctx.messages))
                 said, instructions, *_, conversation = details
@@ -703,7 +707,7 @@ async def _complete(turn: OpenTurn, running: _AgentRun) -> None:
 
     `wrap_run` can't do this, since without a stream the tools get the cancel only after that hook has ended.
     """
-    turn.is_unchecked = running.is_unchecked
+    turn.is_unchecked, turn.is_prompt_checked = running.is_unchecked, running.is_prompt_checked
     if not ((scope := running.loop.scope) and saves_cut_turn(scope)):
         return
     await running.loop.collect_outcomes()

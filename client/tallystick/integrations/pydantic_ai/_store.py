@@ -154,6 +154,9 @@ class TallystickConversationStore(Connected, ConversationStore):
         as it got, in `scope`. The same holds if its model fails with an error that `tallystick.is_transient` accepts.
         A complete answer that has used up a budget is saved too, unless a hook or validator could change it.
 
+        If the run is cancelled during the first model call, the prompt is saved. If the agent has a hook that wraps the
+        run, a node or the request, that hook may still be checking the prompt, so the run gets a warning instead.
+
         If another turn was saved meanwhile, a workflow's `save(result)` appends this one. It still conflicts after a
         deletion, if deferred tool calls lie between the turns, or if this one has rewritten the history.
 

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import takewhile
 from typing import Any, Final, Literal, TypeAlias
 
 from pydantic_ai import Conversation, RunUsage, UsageLimitExceeded, capture_run_conversation
@@ -39,6 +40,7 @@ class OpenTurn:
         failure: the exceeded limit or the outage that has stopped it.
         reply: the model's complete answer, which the agent may not have got before that cancel.
         is_unchecked: a hook or validator has yet to pass the last reply.
+        is_prompt_checked: the hooks have passed the prompt, or there are none that could refuse it.
         outcomes: by the ids of tool calls, what the model gets if the agent has no result for them.
     """
 
@@ -49,6 +51,7 @@ class OpenTurn:
     failure: Exception | None = None
     reply: ModelResponse | None = None
     is_unchecked: bool = False
+    is_prompt_checked: bool = False
     outcomes: dict[str, Outcome] = field(default_factory=dict)
 
     def check_next_run(self, conversation_id: str | None, history: list[ModelMessage]) -> None:
@@ -78,8 +81,13 @@ class OpenTurn:
                 messages.pop()  # None of its calls has begun, and a retry may make them.
         has_calls = any(each.kind == "response" and each.tool_calls for each in messages)
         has_answer = any(each.kind == "response" and each.state == "complete" for each in messages[-1:])
-        is_needed = has_calls or (has_answer and is_cancelled(caller))
-        return _with_all_results(messages, self.outcomes) if is_needed and saves_cut_turn(caller) else []
+        if has_calls or (has_answer and is_cancelled(caller)):
+            return _with_all_results(messages, self.outcomes) if saves_cut_turn(caller) else []
+        if self.loop and is_cancelled(caller) and not self.failure:
+            if self.is_prompt_checked:
+                return [*takewhile(lambda each: each.kind == "request", messages)]
+            self.loop.warn_of_unchecked_prompt()
+        return []
 
     def _with_reply(self) -> list[ModelMessage]:
         """Return the new messages, with the complete answer in place of the part that the agent has got."""
