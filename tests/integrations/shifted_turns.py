@@ -251,6 +251,48 @@ class ShiftedTurns:
 
         with_worker(scenario)
 
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("was_held", [False, True])
+    @pytest.mark.parametrize(("decision", "undone"), [("rollback", ["A"]), ("keep", ["a"]), ("repeat", [])])
+    def test_a_cancel_gives_no_paid_turn_to_another_item(self, decision, undone, was_held):
+        cleaned = []
+
+        async def body(agent):
+            await self.say(agent, item := worded("A"))
+            try:
+                await agent.receive()
+            except asyncio.CancelledError:
+                cleaned.append(item)
+                raise
+
+        async def scenario(cluster, client):
+            run = await deploy_during(client, body)
+            if was_held:
+                await client.agent("ann").send("go on")
+                await is_held(run)
+            await run.cancel()
+            await cluster.sleep(10)
+            assert "stored turn, but has another input" in (await is_held(run)).detail
+            assert not cleaned
+            if decision == "rollback":
+                code.prompt = "old"
+            else:
+                await decide(run, decision)
+            await has_status(run, "cancelled")
+            assert (cleaned, paid()) == (undone, "A")
+
+        with_worker(scenario)
+
+    def test_a_cancel_does_not_save_the_calls_of_a_turn_under_another_prompt(self):
+        async def scenario(_cluster, client):
+            run = await deploy_during(client, lambda agent: self.say(agent, worded("R")))
+            await run.cancel()
+            await has_status(run, "cancelled")
+            assert "r" not in await self.prompts(client)
+            assert any("another input than before" in each for each in (await run.info()).warnings)
+
+        with_worker(scenario)
+
     def test_repeat_withdraws_the_open_question_of_the_earlier_turn(self, monkeypatch):
         async def body(agent):
             return await self.say(agent, worded("R"))

@@ -78,6 +78,7 @@ class Hold:
         self._log = cast("AgentLog", run.replay.log)
         self._answer = ""
         self._is_unanswered = False
+        self._has_released_cancel = False
 
     async def load(self) -> None:
         """Read the decision, if the run was held. Such a run stays held also if this worker isn't strict."""
@@ -104,7 +105,8 @@ class Hold:
     @property
     def may_delay_cancel(self) -> bool:
         """Whether the run can be held before its cancel. After `repeat`, the new call gets the cancel."""
-        return self._run.replay.divergence.is_strict and not self._answer.startswith("repeat")
+        is_released = self._has_released_cancel or self._answer.startswith("repeat")
+        return self._run.replay.divergence.is_strict and not is_released
 
     @property
     def may_be_ahead(self) -> bool:
@@ -142,6 +144,7 @@ class Hold:
     def _take_decision(self, call: Call, choices: dict[str, StoredCall]) -> Decision | None:
         if self._earlier and (decision := self._decision_in(self._earlier, self._answer, call, choices)):
             self._answer = ""
+            self._has_released_cancel = bool(self._earlier.value.get("is_cancelled")) and not decision.keeps
             return decision
         saved = self._notes.get(HELD, digest_of(call.name))
         return self._decision_in(saved, saved.value["answer"], call, choices) if saved else None
@@ -268,9 +271,11 @@ class Hold:
             or_keep = f", or use the stored call with `{command} {keep}`" if can_keep else ""
             reworded = ". Choose that if you have only reworded its open question" if call.label == ASK else ""
             raised = f". The replay has raised {problem}" if problem and not passed else ""
+            is_turn = any(each.name == call.name for each in keepable)
+            turn = ". That call begins a stored turn, but has another input" if is_turn else ""
             return (
                 f"its cancel would stop the replay at a new call of {call.label}, and may skip the cleanup of its "
-                f"stored effects. Deploy the earlier code again{or_keep}. With `{command} repeat`, the run is "
+                f"stored effects{turn}. Deploy the earlier code again{or_keep}. With `{command} repeat`, the run is "
                 f"cancelled at that call, which isn't made{raised or reworded}"
             )
         if call.asked_seq:

@@ -9,6 +9,9 @@ from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item
 
 
 class TestGraph(ShiftedTurns):
+    # Any node may have had an effect, so a graph's cancel is held even before the first tool call.
+    test_a_cancel_does_not_save_the_calls_of_a_turn_under_another_prompt = None
+
     conversation = test_run_graph.TestOwnGraph.conversation
 
     async def say(self, agent, text, key=None):

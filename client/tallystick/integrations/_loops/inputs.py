@@ -10,6 +10,8 @@ running now as then, the calls of those that have ended count.
 
 Turns that share a key are counted too. The run is held if one of them gets the exact prompt of another.
 
+A cancelled run is held only if it has stored effects ahead, since its cleanup could undo those for the wrong item.
+
 After `repeat`, the loop is a new turn, and the stored one goes to the first later call that has its input.
 """
 
@@ -41,6 +43,7 @@ from tallystick.runs.identity import EVENT_WAITS, call_name, call_parts
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Note
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
+from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.execution import execution_of
 
 NEW_TURN: Final = "answer `repeat`. That begins a new turn, and a later call with the earlier input gets the stored one"
@@ -82,6 +85,7 @@ class LoopInput:
 
     Attributes:
         id: that of the loop. The count in this list can change until the loop's first call.
+        is_in_doubt: a strict run has let its cancel pass a stored turn with another input, which mustn't be saved.
         caveat: what its hold says about the cost of `repeat`, beginning with a full stop.
         details_when_saved: if the loop's history may already have its turn, this returns what `add` may have got
             when that turn began.
@@ -103,7 +107,7 @@ class LoopInput:
         self.id: Final[list[JSON]] = [kind, key, self._moves.count_at(self._position)]
         self.digest = self._prompt = digests[0]
         self._text, self._series, self._first_name = digests[1], series, ""
-        self.caveat = ""
+        self.caveat, self.is_in_doubt = "", False
         self.details_when_saved: Callable[[], Iterable[object]] | None = None
         self._offered = [each for each in self._moves.displaced if each.position <= self._position]
         self._around = tasks_around(scope)
@@ -180,7 +184,7 @@ class LoopInput:
     async def check(self, label: str, place: JSON) -> None:
         """Before the loop's first call, hold the run or warn if it may have another turn than its own."""
         async with self._lock:
-            if not (self._is_checked or self._is_cancelled):
+            if not self._is_checked:
                 with self._calling():
                     await self._check_turn(label, place)
                 self._report_replaced_turn(label, place)
@@ -188,7 +192,7 @@ class LoopInput:
 
     async def check_background(self, label: str, place: JSON, background: Mapping[str, object]) -> None:
         """Warn if a turn without a key gets this call's stored outcome for other instructions or another history."""
-        if not self._series or self._is_cancelled or is_dry_run():
+        if not self._series or is_dry_run():
             return
         turn = self._replay.stored.get(self._name_at(label, place, self.count))
         for topic, value in background.items():
@@ -225,7 +229,8 @@ class LoopInput:
         elif series and (series.has_changed(self.count, "prompt") or series.has_changed(self.count, "context")):
             await self._check_without_key(series, label, place)
         elif not turn and self.count > 0 and (displaced := self._displaced_effects(label, place)):
-            await self._offer_displaced(displaced, label, place)
+            if not self._cancel:  # The cancel comes before a new turn can repeat anything.
+                await self._offer_displaced(displaced, label, place)
         elif self.id[1] and self._replay.is_replay and self.count > 0:
             await self._check_shared_key(turn, label, place)
 
@@ -335,8 +340,9 @@ class LoopInput:
         await notes.write()
 
     @property
-    def _is_cancelled(self) -> bool:
-        return bool((execution := execution_of(self._scope)) and execution.cancellation.is_wanted)
+    def _cancel(self) -> Cancellation | None:
+        execution = execution_of(self._scope)
+        return execution.cancellation if execution and execution.cancellation.is_wanted else None
 
     def _is_replayed(self, turn: StoredCall) -> bool:
         """Return whether the loop would get the stored outcome of its own first call, and continue from there."""
@@ -390,9 +396,14 @@ class LoopInput:
             "tool calls and approvals belong to the earlier input"
         )
         call = Call(self._scope.caller(), turns[0].label, "", name=turns[0].name, key=key)
+        if cancel := self._cancel:
+            await cancel.progress.load()
+            decide = decide if cancel.progress.unasked_effect() else None
         decision = await decide(call, turns, f"{problem}. {advice}") if decide else None
         if not decision:
-            self._replay.notes.warn(f"a run goes another way in its replay: {problem}, and the run uses them", key)
+            self.is_in_doubt = cancel is not None and self._replay.divergence.is_strict
+            outcome = "" if is_dry_run() else ", and the run uses them"  # A worker may hold the run instead.
+            self._replay.notes.warn(f"a run goes another way in its replay: {problem}{outcome}", key)
         return decision
 
     async def _apply(self, decision: Decision, displaced: dict[StoredCall, Displaced], place: JSON) -> None:

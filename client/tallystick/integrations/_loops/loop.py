@@ -352,6 +352,11 @@ class Loop:
         """After a cancel, pass to `on_outcome` what the store has for the calls that were cut off."""
         await collect_outcomes(self.scope or _scope(), self._open_calls)
 
+    @property
+    def may_be_saved(self) -> bool:
+        """Whether a turn that is cut off is known to belong to the conversation that the code has given it."""
+        return not (self.given and self.given.is_in_doubt)
+
     def note_saved_cut(self, results: Iterable[object]) -> None:
         """Record that the conversation has got a turn that was cut off, with these results for its tool calls."""
         self.unsaved.withdraw()

@@ -172,7 +172,7 @@ async def _run(
 
 
 async def _save_so_far(copies: DurableCopies, session: TurnSession | None) -> None:
-    if session is None or not saves_cut_turn(copies.loop.scope):
+    if session is None or not (saves_cut_turn(copies.loop.scope) and copies.loop.may_be_saved):
         return
     reply = copies.final_reply if is_cancelled(copies.loop.scope) else []
     await copies.loop.collect_outcomes()
