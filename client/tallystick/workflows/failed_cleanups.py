@@ -53,7 +53,8 @@ class SkippedCalls:
         notes.add_warning(
             key,
             f"blocking code has got a cancel in its call of {call.label}, so that call wasn't made. If it is a cleanup "
-            "in a `finally` block, make it by hand, and end the `try` block with a call such as agent.now()",
+            "in a `finally` block, make it by hand, and end the `try` block with a call such as agent.now(). Any other "
+            "call is meant to be left out",
         )
 
     def log(self) -> None:

@@ -160,6 +160,9 @@ class TallystickConversationStore(Connected, ConversationStore):
         If another turn was saved meanwhile, a workflow's `save(result)` appends this one. It still conflicts after a
         deletion, if deferred tool calls lie between the turns, or if this one has rewritten the history.
 
+        Don't use `capture_run_conversation` together with this block. Elsewhere, use it inside the workflow, since it
+        captures nothing around a worker.
+
         Example:
             async with store.turn("ann") as conversation:
                 await store.save(await bot.run(text, conversation=conversation))
