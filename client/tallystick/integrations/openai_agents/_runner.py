@@ -66,7 +66,7 @@ async def run_agent(
     If the run is cancelled during the first model call, the session keeps the input, provided that the input guardrails
     have passed it. Otherwise the run gets a warning. If a turn is cut off before a hosted MCP call has its result, the
     session has that call's approval as declined, so that the next turn doesn't make the call. The model then learns
-    whether the call may have happened.
+    whether the call may have happened. A complete answer that uses up a budget is saved, unless there are guardrails.
 
     Example:
         @tallystick.workflow
