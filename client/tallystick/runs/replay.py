@@ -319,9 +319,14 @@ class Replay:
             if self.has_races:
                 await self._proceed_in_races(call)
             if scope.inside:
-                uses_key = (call.step is not None and call.step.step.takes_key) or self.reads_key(call.label)
+                takes_key = call.step is not None and call.step.step.takes_key
                 scope.report(
-                    call.label, call.name, uses_key=uses_key, own_id=call.own_id, handling=call.caller.handling
+                    call.label,
+                    call.name,
+                    uses_key=takes_key or self.reads_key(call.label),
+                    own_id=call.own_id,
+                    handling=call.caller.handling,
+                    takes_key=takes_key,
                 )
                 if call.name.startswith(self.run_name):
                     self.stored.add_inner(call.name, Origin.of(call.cause))

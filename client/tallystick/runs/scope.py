@@ -57,7 +57,11 @@ class _DoneAnswer(NamedTuple):
 
 
 class Action(NamedTuple):
-    """A call in a scope, or the reading of that scope's key. `own_id` is as in `Call`, `handling` as in `Caller`."""
+    """A call in a scope, or the reading of that scope's key. `own_id` is as in `Call`, `handling` as in `Caller`.
+
+    Attributes:
+        takes_key: it calls a step with the parameter `effect_key`, whose begin is stored before its function runs.
+    """
 
     scope: Scope
     label: str
@@ -65,6 +69,7 @@ class Action(NamedTuple):
     uses_key: bool = False
     own_id: str | None = None
     handling: BaseException | None = None
+    takes_key: bool = False
 
 
 class Scope:
@@ -154,10 +159,17 @@ class Scope:
             scope.asked.add(call_id)
 
     def report(
-        self, label: str, name: str, *, uses_key: bool, own_id: str | None = None, handling: BaseException | None = None
+        self,
+        label: str,
+        name: str,
+        *,
+        uses_key: bool,
+        own_id: str | None = None,
+        handling: BaseException | None = None,
+        takes_key: bool = False,
     ) -> None:
         """Pass a call to the nearest `on_call`, and then to the `effects` of the steps around it."""
-        action = Action(self, label, name, uses_key, own_id, handling)
+        action = Action(self, label, name, uses_key, own_id, handling, takes_key)
         if on_call := next((each.on_call for each in reversed(self.chain) if each.on_call), None):
             on_call(action)
         self._add_to_effects(action)

@@ -111,6 +111,7 @@ class StoredCalls:
         self.asked_seq = 0
         self.lasting: Final[dict[str, StoredCall]] = {}
         self._log = log
+        self._dropped: set[str] = set()
         self._lasting_left: list[StoredCall] = []
         self._by_arguments: dict[str, dict[tuple[str, str], dict[int, StoredCall]]] = {}
         self._first_seqs: dict[str, int] | None = None
@@ -141,12 +142,17 @@ class StoredCalls:
         """Leave out some of the loaded calls. The code must not have begun yet."""
         for each in [each for each in self.by_name.values() if each.id in ids]:
             del self.by_name[each.name]
+            self._dropped.add(each.name)
         for calls in self._earlier.values():
             calls[:] = [each for each in calls if each.id not in ids]
 
     def get(self, name: str) -> StoredCall | None:
         """Return the call with a name, if the run has begun it."""
         return self.by_name.get(name) or self.lasting.get(name)
+
+    def has_begun(self, name: str) -> bool:
+        """Return whether the run has begun a call of its own, even one that `drop` has left out."""
+        return name in self.by_name or name in self._dropped
 
     def unasked_lasting(self, scope: Scope) -> list[StoredCall]:
         """Do the same as `unasked` for the steps that outlive the run."""

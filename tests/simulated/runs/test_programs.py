@@ -109,6 +109,12 @@ def test_a_call_behind_nested_loops_is_found_after_an_edit_although_an_inner_ite
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [829330962, 829331472, 829331652, 829332690])
+def test_an_inner_effect_that_was_killed_before_its_begin_raises_no_alarm_after_an_edit(seed):
+    passes(seed, ["refactored"])
+
+
+@pytest.mark.slow
 def test_a_child_keeps_its_place_in_a_race():
     for seed in range(30):
         passes(seed, ["late", "sometimes"], block(("race", [("child", ["plain"])], ["ask"], ["keyed"])))

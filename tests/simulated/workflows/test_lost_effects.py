@@ -98,10 +98,24 @@ async def test_and_one_in_a_race(cluster, client):
     assert [DROPPED in each for each in warnings] == [True]
 
 
+@tallystick.step
+async def hangs_at_bank(*, effect_key):
+    happened.append("card")
+    await asyncio.Event().wait()
+
+
+@tallystick.step(attempts=1)
+async def fails_at_bank(*, effect_key):
+    happened.append("card")
+    raise ConnectionError
+
+
+@pytest.mark.parametrize("payment", [by_card, hangs_at_bank, fails_at_bank])
 @simulated()
-async def test_and_one_whose_worker_was_killed(cluster, client):
+async def test_and_one_whose_worker_was_killed(cluster, client, payment):
     async def pays_and_waits():
-        await by_card()
+        with suppress(ConnectionError):
+            await payment()
         await asyncio.Event().wait()
 
     PROGRAM.update(body=lambda _agent: checkout(), ways=[pays_and_waits, by_wire])

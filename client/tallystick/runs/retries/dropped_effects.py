@@ -20,6 +20,9 @@ from tallystick.runs.stored_calls import StoredCall
 NOTED_EFFECTS: Final = 100
 """Only this many effects of one step, tool call or task are compared one by one."""
 
+_IF_BEGUN: Final = "if begun"
+"""Follows the name of a step in a note. That step has had no effect unless the run has also stored its begin."""
+
 
 class Effects:
     """The effects of one attempt: its own key, steps with keys or `once_per`, messages and children.
@@ -36,7 +39,7 @@ class Effects:
         self._handled: list[BaseException] = []
         self._names: set[str] = set()
         self._has_appended = False
-        self._unnoted: list[tuple[NoteList, str]] = [(self._noted, scope.identity)] if had_own_key else []
+        self._unnoted: list[tuple[NoteList, list[str]]] = [(self._noted, [scope.identity])] if had_own_key else []
         scope.had_key = lambda: had_own_key or [scope.identity] in self._noted.values()
 
     def add(self, action: Action) -> None:
@@ -54,7 +57,9 @@ class Effects:
         may_lose = any(scope in each.scope.chain for each in contestants_around(action.scope))
         if not (is_stopped or may_lose or len(self._names) > NOTED_EFFECTS):
             self._handled += filter(None, [handling])
-            self._unnoted.append((self._noted if handling is None else self._in_handlers, name))
+            needs_begin = action.takes_key and name == action.name and name.startswith(scope.run.replay.run_name)
+            value = [name, _IF_BEGUN] if needs_begin else [name]
+            self._unnoted.append((self._noted if handling is None else self._in_handlers, value))
         if self._names == {own}:
             return  # Most steps succeed with only their own key, and shouldn't pay for a note.
         if running_loop() is scope.run.loop:
@@ -115,7 +120,9 @@ class Effects:
             warn_once(warning)
 
     def _has_dropped(self) -> bool:
-        earlier = {name for (name,) in (*self._noted.values(), *self._in_handlers.values())}
+        stored, noted = self._scope.run.replay.stored, (*self._noted.values(), *self._in_handlers.values())
+        # The note is written before the begin, so a kill can come between them.
+        earlier = {name for name, *marks in noted if _IF_BEGUN not in marks or stored.has_begun(name)}
         if self._had_own_key:
             earlier.add(self._scope.identity)
         missing = (StoredCall(name, digest_of(name)) for name in earlier - self._names)
@@ -127,6 +134,6 @@ class Effects:
 
     def _note(self) -> None:
         while self._unnoted:
-            noted, name = self._unnoted.pop(0)
-            if noted.add(name):
+            noted, value = self._unnoted.pop(0)
+            if noted.add(*value):
                 write_notes_beside(self._scope.run)
