@@ -367,8 +367,10 @@ def test_two_savers_that_resume_a_thread_at_once_agree_on_its_effects(new_saver,
 
     receipts, config = [], thread() | {"max_concurrency": 10}
     tools(new_saver(), pay).invoke(asking(*invoices), config, interrupt_before=["tools"])
+    # LangChain changes the process's warning filters while it builds a tool, so two threads must not do that at once.
+    graphs = [tools(new_saver(), pay) for _ in range(2)]
     with ThreadPoolExecutor() as pool:
-        list(pool.map(lambda saver: tools(saver, pay).invoke(None, config), [new_saver(), new_saver()]))
+        list(pool.map(lambda graph: graph.invoke(None, config), graphs))
     assert (sorted(bank), set(receipts)) == (invoices, {(each, f"paid {each}") for each in invoices})
 
 
