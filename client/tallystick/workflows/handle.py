@@ -157,7 +157,8 @@ class RunHandle(Generic[ResultT]):
         the `try` block that cleans up after it.
 
         Args:
-            force: end the runs at once, without their workers. Nothing is cleaned up.
+            force: end the runs at once, without their workers. Nothing is cleaned up, and their permits are free at
+                once. A thread that is still in a step can then exceed a limit, which its worker logs as a warning.
             descendants: cancel all open descendants, including planned ones, even if this run has ended. This stops a
                 loop in which each run starts its successor. Runs that a cleanup starts are spared without `force`.
 

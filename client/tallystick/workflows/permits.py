@@ -107,12 +107,22 @@ class WorkflowPermits(Permits):
 
     def release(self, permit: Permit) -> None:
         """A cancelled step keeps its permit while a thread that it has started is still at work."""
+        if permit.is_held and permit.limit.concurrency and self._has_lost_lease():
+            warn_once(
+                f"a run of agent {self.ref.agent} was ended by force or has lost its lease while it worked under limit "
+                f"{permit.limit.name!r}. A thread or a request doesn't stop at once, so other runs may exceed that "
+                "limit. A cancel without `force` keeps the permit until the work has ended"
+            )
         if permit.is_held and (job := self._open_job(permit)):
             job.add_done_callback(lambda _: self._release_from_thread(permit))
         else:
             super().release(permit)
             if not permit.workers and (ended := self._outlasted.pop(permit, None)):
                 ended.set()
+
+    def _has_lost_lease(self) -> bool:
+        is_orderly = self._suspension.suspending is not None or self._suspension.is_handed_back or self._run.has_ended
+        return not (self._writer.fence.is_held or is_orderly)
 
     def _open_job(self, permit: Permit) -> Future[object] | None:
         of_borrower = self._open_job(permit.borrower) if permit.borrower else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import AsyncExitStack, nullcontext
 from contextvars import copy_context
 
 import pytest
@@ -14,6 +14,7 @@ import tallystick
 import tallystick.sync
 import tallystick.testing
 from tallystick.runs.limits import permits
+from tallystick.runs.pitfalls import warn_once
 from tests.wait import WITHIN_S, until, until_sync
 
 pytestmark = pytest.mark.slow
@@ -59,6 +60,62 @@ def test_threads_wait_for_permits_and_can_be_cancelled(tmp_path):
         assert [run.result(timeout_s=WITHIN_S) for run in runs[:3]] == [1, [0], [0, 1, 2, 3]]
         assert client.agent("plain").run(pooling.function, 3) == [0, 1, 2]
         assert list(client.permits()) == []
+
+
+began, may_end = threading.Event(), threading.Event()
+
+
+@tallystick.step(limit=MUTEX, attempts=1)
+def occupy():
+    began.set()
+    may_end.wait(WITHIN_S)
+
+
+@tallystick.workflow
+def occupying(agent):
+    occupy()
+
+
+@tallystick.workflow
+async def occupying_a_thread(agent):
+    await asyncio.to_thread(occupy)
+
+
+@tallystick.workflow
+async def occupying_inside_a_step(agent):
+    @tallystick.step(limit=MUTEX)
+    async def wait():
+        await asyncio.to_thread(occupy.__wrapped__)
+
+    await wait()
+
+
+@tallystick.workflow
+async def occupying_a_block(agent):
+    async with agent.limit(MUTEX):
+        await asyncio.to_thread(tallystick.step(occupy.__wrapped__))
+
+
+@pytest.mark.parametrize(
+    "workflow", [occupying, occupying_a_thread, occupying_inside_a_step, occupying_a_block], ids=lambda each: each.name
+)
+async def test_a_worker_warns_if_a_thread_outlives_the_permit_of_a_forced_cancel(tmp_path, caplog, workflow):
+    began.clear()
+    may_end.clear()
+    warn_once.cache_clear()
+    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
+        with tallystick.sync.connect(tmp_path / "store", timeout_s=60) as blocking:
+            async with AsyncExitStack() as stack:
+                if workflow is occupying:
+                    stack.enter_context(blocking.worker(workflow))
+                else:
+                    await stack.enter_async_context(client.worker(workflow))
+                stack.callback(may_end.set)
+                run = await client.agent("a").start(workflow)
+                await until(began.is_set)
+                await run.cancel(force=True)
+                await until(lambda: "while it worked under limit 'mutex'" in caplog.text)
+                assert [each async for each in client.permits()] == []
 
 
 @tallystick.step(limit=DAILY)
