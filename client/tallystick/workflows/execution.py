@@ -473,7 +473,6 @@ class Execution:
         if notes := self._replay.notes.of_kind(DIVERGED):  # They have the run's warnings.
             for _ in range(WAKE_ITERATIONS):  # A task that has waited for those threads may withdraw its warning.
                 await asyncio.sleep(0)
-            self.control.skipped_calls.log()
             for warning in turn_warnings(each.value for each in notes):
                 warn_once(warning)
             await self._replay.notes.write()

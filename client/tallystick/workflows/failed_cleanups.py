@@ -9,8 +9,6 @@ from weakref import WeakKeyDictionary
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
 from tallystick.runs.identity import function_in
-from tallystick.runs.notes import DIVERGED
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_around
 from tallystick.runs.retries.failures import replaces_cancel
 from tallystick.runs.retry import mark_final
@@ -28,40 +26,28 @@ _LOOK_AGAIN_S: Final = 0.1
 
 
 class SkippedCalls:
-    """Warns if a thread gets its cancel in a call that may be the first of a `finally` block, and then makes no other.
+    """Warns if a thread gets its cancel in a call that may belong to a `finally` block.
 
     A thread can't get the cancel during a step, so it may leave a `try` block in the ordinary way before it does.
     """
 
     def __init__(self) -> None:
         self._last_labels: WeakKeyDictionary[object, str] = WeakKeyDictionary()
-        self._warnings: dict[tuple[Scope, object], str] = {}
-        """By scope and thread, the key of the run's warning."""
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Take the end of a call on a thread that may undo work."""
         scope, task = call.caller.scope, POOL_TASK.get()
-        notes, thread = scope.run.replay.notes, task or self
+        thread = task or self
         last, self._last_labels[thread] = self._last_labels.get(thread), call.label
-        if isinstance(call.caller.handling, Cancelled) and (key := self._warnings.pop((scope, thread), None)):
-            notes.withdraw_warning(key)
         if not isinstance(error, Cancelled) or call.attempts or scope.run.replay.stored.get(call.name):
             return
         if last == call.label or (task and last is None and not scope.inside):
             return  # It is the next item of a loop, or all that its thread does.
-        key = self._warnings[scope, thread] = digest_of(["skipped call", call.name])
-        notes.add_warning(
-            key,
+        scope.run.replay.notes.warn(
             f"blocking code has got a cancel in its call of {call.label}, so that call wasn't made. If it is a cleanup "
             "in a `finally` block, make it by hand, and end the `try` block with a call such as agent.now(). Any other "
-            "call is meant to be left out",
+            "call is meant to be left out"
         )
-
-    def log(self) -> None:
-        """Log the warnings that remain at the run's end."""
-        for (scope, _), key in self._warnings.items():
-            if note := scope.run.replay.notes.get(DIVERGED, key):
-                warn_once(note.value["warning"])
 
 
 class FailedCleanups:
@@ -108,9 +94,14 @@ class FailedCleanups:
 
 
 def check_cleanup_call(call: Call, error: BaseException | None, *, is_run_cancelled: bool) -> None:
-    """Take the end of a call that may undo work, in case the code has made it because it was cut off."""
+    """Take the end of a call that may undo work, in case the code has made it because it failed or was cut off."""
     scope, has_lost = call.caller.scope, any(each.is_stopped for each in call.all_contestants)
     if not is_cancel(call.caller.handling):
+        if is_run_cancelled and isinstance(error, asyncio.CancelledError) and scope.failures.own(call.caller.handling):
+            scope.run.replay.notes.warn(
+                f"the run's cancel has interrupted {call.label} while the code was handling an error, so the rest of "
+                "that `except` or `finally` block was skipped. If the block is a cleanup, finish it by hand"
+            )
         return
     is_in_tool = (outer := function_in(scope.inside)).startswith(("tool/", "task/"))
     if is_cancel(error):

@@ -21,8 +21,8 @@ class Cancelled(BaseException):
     """Raised once in each thread of a cancelled workflow, at its next call. Async code gets `asyncio.CancelledError`.
 
     Steps that the code calls afterwards still run, so it can clean up in `finally`. But if the cancel comes during the
-    last step of the `try` block, the next call is that of the cleanup, which then isn't made. The run warns of that,
-    unless the thread then begins another cleanup. So end the `try` block with a call such as `agent.now()`.
+    last step of the `try` block, the next call is that of the cleanup, which then isn't made. The run gets a
+    warning that names this call. To avoid that, end the `try` block with a call such as `agent.now()`.
 
     If `Agent.first` or a `TaskGroup` cancels the wait for a thread, the step that the thread is calling begins no
     further attempt, and raises this error instead. The waits of a durable agent's plain `def` tool also raise it once

@@ -283,7 +283,8 @@ async def test_a_cancelled_workflow_lets_its_thread_clean_up_first(folder, has_o
         await run.cancel()
         with pytest.raises(tallystick.RunCancelled):
             await run.result(timeout_s=WITHIN_S)
-        assert (await run.info()).warnings == ()
+        # The skipped confirmation could as well be the cleanup of an inner `finally` block.
+        assert ["record, so that call wasn't made" in each for each in (await run.info()).warnings] == [True]
     assert effects == ["begun", "booked", "unmounted", *["released"] * has_outer_cleanup]
 
 

@@ -357,6 +357,33 @@ def tidies_up_finally(agent, ends_with_call):
         tidy_up("undone")
 
 
+@tallystick.step
+def hang_up():
+    effects.append("hung up")
+
+
+@tallystick.workflow
+def tidies_up_twice(agent):
+    try:
+        try:
+            outlast_cancel(0)
+        finally:
+            tidy_up("undone")
+    finally:
+        hang_up()
+
+
+def test_an_outer_cleanup_does_not_hide_that_the_inner_one_was_skipped(client):
+    with client.worker(tidies_up_twice):
+        run = client.agent("finally/nested").start(tidies_up_twice)
+        until_sync(lambda: effects)
+        run.cancel()
+        with pytest.raises(tallystick.RunCancelled):
+            run.result(timeout_s=WITHIN_S)
+    assert ("undone" in effects, "hung up" in effects) == (False, True)
+    assert ["tidy_up, so that call wasn't made" in each for each in run.info().warnings] == [True]
+
+
 @pytest.mark.parametrize("ends_with_call", [True, False])
 def test_a_run_warns_if_its_cancel_takes_the_place_of_a_cleanup(client, ends_with_call):
     with client.worker(tidies_up_finally):
