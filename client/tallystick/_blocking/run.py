@@ -13,6 +13,7 @@ from tallystick._shared.calls import calls_of
 from tallystick.agents.workflow_agent import workflow_log
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid, Unavailable, Undecided
+from tallystick.runs.lanes import own_lane
 from tallystick.runs.step_function import check_not_generator, is_async
 from tallystick.workflows.check import Checker
 from tallystick.workflows.decorator import Workflow
@@ -58,7 +59,7 @@ def run_sync(
     try:
         if call.scope is not None:
             call.scope.run.given_agent = agent
-            with call.scope.entered():
+            with call.scope.entered(), own_lane():
                 call.result = function(agent, *args, **kwargs)
     except BaseException as error:
         with suppress(Unavailable, Undecided):  # the function has closed the client

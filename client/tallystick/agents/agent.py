@@ -1026,8 +1026,7 @@ class Agent:
             )
         async with self._runs.begin(function, args, kwargs, resume=resume, ttl_s=ttl_s) as call:
             if call.scope is not None:
-                with call.scope.entered():
-                    call.result = await function(self, *args, **kwargs)
+                await call.run(call.scope, lambda: function(self, *args, **kwargs))
         return cast("ResultT", call.result)
 
     async def step(

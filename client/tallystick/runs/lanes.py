@@ -1,4 +1,4 @@
-"""Find out whether two calls of a workflow come in the same order in every execution.
+"""Find out whether two calls of a run come in the same order in every execution.
 
 Stored results return in their first order, which orders the calls of tasks that wait for nothing else. Threads have no
 such order, and neither have tasks that have also waited for something else, such as a timer.
@@ -6,12 +6,19 @@ such order, and neither have tasks that have also waited for something else, suc
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import math
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
+from weakref import WeakSet
+
+from tallystick.runs.current import CURRENT
 
 _ticks: Final = itertools.count(1)
+_watched: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
 
 
 class Lane:
@@ -49,6 +56,82 @@ class Moment(NamedTuple):
 
 
 LANE: Final[ContextVar[Lane | None]] = ContextVar("tallystick_lane", default=None)
+
+
+class InLane(Coroutine[Any, Any, Any]):
+    """Runs a coroutine in a lane of its own. An `async def` would miss a cancel before its first line."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        self.__wrapped__, self._lane, self._has_begun = coroutine, Lane(), False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)
+
+    def __await__(self) -> Any:
+        return self  # A task factory may await this in a coroutine of its own.
+
+    def __next__(self) -> Any:
+        return self.send(None)
+
+    def send(self, value: Any) -> Any:
+        return self._resume(self.__wrapped__.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._resume(self.__wrapped__.throw, *error)
+
+    def close(self) -> None:
+        self.__wrapped__.close()
+
+    def _begin(self) -> None:
+        LANE.set(self._lane)
+
+    def _end(self) -> None:
+        self._lane.end()
+
+    def _resume(self, method: Callable[..., Any], *args: Any) -> Any:
+        if not self._has_begun:
+            self._has_begun = True
+            self._begin()
+        try:
+            awaited = method(*args)
+        except BaseException:  # A result comes as `StopIteration`.
+            self._end()
+            raise
+        if awaited is not None:  # `asyncio.sleep(0)` yields None, and keeps the order of tasks.
+            self._lane.waits()
+        return awaited
+
+
+def watch_continued_runs(loop: asyncio.AbstractEventLoop) -> None:
+    """Give lanes to the tasks that plain runs start in a replay. All other tasks of the loop stay as they are."""
+    if loop in _watched:
+        return
+    plain_task = loop.create_task
+
+    def create_task(coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:
+        scope = CURRENT.get() or (options.get("context") or {}).get(CURRENT.variable)
+        is_watched = scope and scope.run.replay.is_replay and not scope.run.workflow and asyncio.iscoroutine(coro)
+        return plain_task(InLane(coro) if is_watched else coro, **options)
+
+    vars(loop).update(create_task=create_task)
+    _watched.add(loop)
+
+
+@contextmanager
+def own_lane() -> Iterator[None]:
+    """Run the block in a new lane, and let the calling code continue in its former one."""
+    former = LANE.set(lane := Lane())
+    try:
+        yield
+    finally:
+        lane.end()
+        LANE.reset(former)
+
+
+def count_call(change: int) -> None:
+    """Record that the calling code begins one of the run's calls (1) or ends one (-1)."""
+    if lane := LANE.get():
+        lane.calls += change
 
 
 def here() -> Moment | None:

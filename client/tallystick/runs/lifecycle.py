@@ -7,7 +7,7 @@ import inspect
 import itertools
 import logging
 import math
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -46,6 +46,7 @@ from tallystick.runs.identity import (
     twin_modules,
     without_partial,
 )
+from tallystick.runs.lanes import LANE, InLane, Lane, own_lane, watch_continued_runs
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.lease import RunLease
 from tallystick.runs.log import AgentLog, EarlierStep
@@ -87,6 +88,19 @@ class RunCall:
     scope: Scope | None
     result: Any = None
 
+    async def run(self, scope: Scope, function: Callable[[], Awaitable[object]]) -> None:
+        """Await an async function. Only a replay watches its tasks, so that other runs don't pay for that."""
+
+        async def awaited() -> object:
+            return await function()
+
+        with scope.entered(), own_lane():
+            if scope.run.replay.is_replay:
+                watch_continued_runs(scope.run.loop)
+                self.result = await InLane(awaited())
+            else:
+                self.result = await function()
+
 
 class _Found(NamedTuple):
     """The run to begin or continue.
@@ -114,6 +128,8 @@ class Runs:
         self._one_at_a_time = asyncio.Lock()
         self._scope: Scope | None = None
         self._has_ended_run = False
+        self._threads_lane: Lane | None = None
+        """The threads that have joined the run are compared with each other as branches of this lane."""
 
     @asynccontextmanager
     async def begin(
@@ -187,6 +203,7 @@ class Runs:
             run.payer = child.payer() if child else None
             await self._load(run, function, found)
             self._scope = scope = Scope(run)
+            self._threads_lane = Lane()
             self._has_ended_run = False
             call = RunCall(scope)
             try:
@@ -277,6 +294,8 @@ class Runs:
             )
         CURRENT.set(self._scope)
         RUN_GUARD.set(self._scope.run.replay.guard)
+        LANE.set(self._threads_lane)
+        LANE.set(Lane(is_thread=True))
 
     @property
     def _key(self) -> tuple[str, str, str]:

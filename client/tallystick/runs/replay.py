@@ -60,6 +60,7 @@ from tallystick.runs.identity import (
     classes_in,
     stored_label,
 )
+from tallystick.runs.lanes import count_call
 from tallystick.runs.lasting import marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
 from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEPT, KEYED, WAIT, Note, Notes
@@ -75,6 +76,7 @@ from tallystick.runs.races.loose_ends import warn_if_repeated
 from tallystick.runs.retries.after_error import AfterError
 from tallystick.runs.retries.dropped_effects import Effects
 from tallystick.runs.retries.failed_calls import (
+    forget_after_cancel,
     forget_inner_failures,
     replayed_error,
     store_failure,
@@ -87,6 +89,7 @@ from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
 from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction
 from tallystick.runs.stored_calls import StoredCalls
+from tallystick.runs.swappable_calls import SwappableCalls, is_known_by_order
 
 if TYPE_CHECKING:
     from tallystick.runs.limits.permits import Permits
@@ -185,6 +188,7 @@ class Replay:
         self.replaced_steps: Final = ReplacedSteps(self)
         self.lost_changes: Final = LostChanges(self)
         self.outdated: Final = OutdatedDecisions(self)
+        self.swappable: Final = SwappableCalls()
         self.retries = 0
         self.is_replay = self.has_made_call = False
         self._after_errors: WeakKeyDictionary[Scope, AfterError] = WeakKeyDictionary()
@@ -279,6 +283,10 @@ class Replay:
         try:
             if control:
                 await control.call_begins(call)
+            elif self.is_replay:
+                count_call(1)
+                if is_known_by_order(call) and not scope.asked_done:  # `done()` sets the calls of its items apart.
+                    self.swappable.check_replayed(call)
             scope.failures.call_begins(call.label, call.caller.handling)
             self.warn_if_past_cancel(scope)
             if self.has_races:
@@ -426,6 +434,8 @@ class Replay:
         self.after_error(caller.scope).call_ends(call, error)
         if self.control:
             self.control.call_ends(call, error)
+        elif self.is_replay:
+            count_call(-1)
 
     def is_effect(self, call: Call) -> bool:
         """Return whether a call must not happen twice: it has a key, writes, or outlives the run."""
@@ -646,6 +656,8 @@ class Replay:
         except asyncio.CancelledError as error:
             if not (self.control or call.has_lost) and is_own_cancel(error, cancels):
                 call.has_raised_cancel, call.to_forget = True, to_try_again(inner, error)
+            elif not call.label.startswith("graph."):
+                forget_after_cancel(inner)
             raise
         self.warn_if_past_cancel(inner)
         return result

@@ -10,14 +10,13 @@ from weakref import WeakSet
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.identity import ASK, EDIT_CONTEXT, LIMIT, READ_CONTEXT, RECEIVE, SLEEP
-from tallystick.runs.lanes import Moment, here, may_swap
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.races.contestants import contestants_in, contestants_of
 from tallystick.runs.races.first import FIRST
 from tallystick.runs.scope import write_notes_beside
+from tallystick.runs.swappable_calls import is_known_by_order, swap_problem, warn_of_swap
 from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.code import Code
 
@@ -39,31 +38,26 @@ class CallOrder:
         self._overtaken: dict[str, WeakSet[object]] = {}
         """By the digest of a counted call, the tasks and threads that it may have overtaken."""
         self._entering: list[str] = []
-        self._last: dict[tuple[str, str], Moment] = {}
-        """Where each step or question was last called, by its digest and that of its other arguments."""
 
     def check(self, call: Call) -> None:
         """Refuse a call, or warn of it, if an equal one has come first by chance."""
         if call.label in _COUNTED or call.is_exclusive:
             if not call.caller.scope.inside:
                 self._check_counted(call)
-        elif _is_step_or_question(call):
+        elif is_known_by_order(call):
             self._check_step_or_question(call)
 
     def _check_step_or_question(self, call: Call) -> None:
         """A survey for each step would cost too much, so these are compared by their lanes."""
-        if (now := here()) is None:
+        swappable = call.caller.scope.run.replay.swappable
+        if FRAMEWORK_LOOPS.get() or contestants_in(call.caller.scope):
+            swappable.check_replayed(call)
             return
-        before, self._last[call.digest, call.given] = self._last.get((call.digest, call.given)), now
-        is_swappable = before is not None and may_swap(before, now)
-        if call.label == ASK:
-            remedy = "Say in each question what it is about, or give each an `id`"
-        else:
-            remedy = "Give each call different arguments, since `self` and closures don't count"
+        is_swappable = swappable.add(call)
         if (is_swappable and _may_refuse(call)) or self._was_refused(call):
-            raise self._refusal(call, remedy)
+            raise self._refusal(call)
         if is_swappable:
-            call.caller.scope.run.replay.notes.warn(_problem(call, remedy), digest_of(["swappable", call.label]))
+            warn_of_swap(call)
 
     def _check_counted(self, call: Call) -> None:
         own: object = POOL_TASK.get() or asyncio.current_task()
@@ -92,9 +86,9 @@ class CallOrder:
         if others:
             self._overtaken.setdefault(digest, WeakSet()).update(others)
 
-    def _refusal(self, call: Call, remedy: str) -> Invalid:
+    def _refusal(self, call: Call, remedy: str = "") -> Invalid:
         """The run may be suspended before the error ends it, so a warning shows it, and keeps it for the replay."""
-        run, problem = call.caller.scope.run, _problem(call, remedy)
+        run, problem = call.caller.scope.run, swap_problem(call, remedy)
         run.replay.notes.warn(problem, _refusal_key(call))
         write_notes_beside(run)
         return Invalid(problem)
@@ -106,29 +100,12 @@ class CallOrder:
         return not is_main and notes.has_any(DIVERGED) and notes.get(DIVERGED, _refusal_key(call)) is not None
 
 
-def _is_step_or_question(call: Call) -> bool:
-    """Leave out the calls that have more than their order to go by: those in races and in frameworks' loops."""
-    scope = call.caller.scope
-    is_step = call.step is not None and call.once_per is None and is_of_program(scope, call.label)
-    is_question = call.label == ASK and call.own_id is None
-    return (is_step or is_question) and not (FRAMEWORK_LOOPS.get() or contestants_in(scope))
-
-
 def _may_refuse(call: Call) -> bool:
     """A strict run refuses a new question or effect, unless that may be a cleanup."""
     scope, replay = call.caller.scope, call.caller.scope.run.replay
     is_new = not replay.origins.has_count(call.digest, scope.counts.lowest_free(call.digest))
     matters = call.label == ASK or replay.is_effect(call)
     return replay.divergence.is_strict and matters and is_new and call.caller.handling is None
-
-
-def _problem(call: Call, remedy: str) -> str:
-    run = call.caller.scope.run
-    check = " This run has been replayed, so check whether that has happened." if run.replay.is_replay else ""
-    return (
-        f"two parallel tasks or threads of workflow {run.workflow} make equal calls of {call.label}, and a replay "
-        f"could swap their results.{check} {remedy}"
-    )
 
 
 def _refusal_key(call: Call) -> str:

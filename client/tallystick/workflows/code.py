@@ -19,9 +19,9 @@ from tallystick._inspection.tasks import Survey, gather_around
 from tallystick._model.digests import digest_of
 from tallystick._util.task_cancels import cancels_of
 from tallystick.causality.read_tracker import caller_thread
+from tallystick.runs import lanes
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.forks import EndingForks
-from tallystick.runs.lanes import LANE, Lane
 from tallystick.runs.run import Run
 from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.loop_hooks import hook
@@ -93,8 +93,7 @@ class Code:
         """Record that the current task begins a call (1) or ends one (-1)."""
         if (task := asyncio.current_task(self._run.loop)) is not None:
             self._calls[task] = self._calls.get(task, 0) + change
-        if lane := LANE.get():
-            lane.calls += change
+        lanes.count_call(change)
         for loop in FRAMEWORK_LOOPS.get():
             self._loop_calls[loop] += change
 
@@ -210,7 +209,7 @@ class Code:
     def _call(self, function: Callable[[], object], future: asyncio.Future[object]) -> None:
         self._run.threads[self] = threading.get_ident()
         POOL_TASK.set(None)  # A task of another run may have started the worker.
-        LANE.set(Lane())
+        lanes.LANE.set(lanes.Lane())
         try:
             with EndingForks():
                 end = functools.partial(future.set_result, function())

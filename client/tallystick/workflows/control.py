@@ -13,7 +13,7 @@ from tallystick.errors import QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.identity import LIMIT, WAITS
-from tallystick.runs.lanes import LANE
+from tallystick.runs.lanes import count_call
 from tallystick.runs.previews import with_stored_path
 from tallystick.runs.retry import exit_as_error, mark_ordinary
 from tallystick.runs.scope import Scope
@@ -40,6 +40,7 @@ from tallystick.workflows.restores import Restore
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
+from tallystick.workflows.unrecorded_writes import UnrecordedWrites
 from tallystick.workflows.values import Suspended
 
 RUN_CALLS: Final = 10_000
@@ -76,6 +77,7 @@ class WorkflowControl:
         """Under a budget, a step that has returned stores its result before its caller gets the run's cancel."""
         self.ending: Final = Ending(suspension, cancellation, has_budget=bool(stored.budgeted))
         self._order = CallOrder(code)
+        self._unrecorded_writes = UnrecordedWrites(has_run_before=stored.has_run_before)
 
     @property
     def output(self) -> StepOutput:
@@ -121,6 +123,7 @@ class WorkflowControl:
                 await self._cuts.withdraw_questions()
             await self.ending.hold(call)
             await self._suspension.before_making(call.caller.scope)
+            self._unrecorded_writes.call_is_made(call)
             if self._restore:
                 self._restore.call_is_made(call)
         if _may_undo(call):
@@ -232,8 +235,8 @@ class WorkflowControl:
     def _count_call(self, call: Call, change: int) -> None:
         self.direct_model_calls.check_captured(call.caller.scope)
         self._suspension.count_call(call.caller.scope, change)
-        if call.caller.scope.inside and (lane := LANE.get()):  # `Code` counts those outside steps.
-            lane.calls += change
+        if call.caller.scope.inside:  # `Code` counts those outside steps.
+            count_call(change)
 
     @asynccontextmanager
     async def calling(self, scope: Scope) -> AsyncGenerator[None]:

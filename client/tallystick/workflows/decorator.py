@@ -257,6 +257,8 @@ def workflow(
     Equal steps or questions are known only by their order. If threads call them in parallel, or tasks that also
     wait for something other than the run's calls, a replay could swap their results, so the run gets a warning. In a
     strict run, the later call raises `Invalid` if it is a new question or effect, unless it is handling an error.
+    In a race or in a framework's agent, only a replay warns, and no call is refused. A plain run logs that warning when
+    it is continued.
 
     Example:
         @tallystick.workflow

@@ -19,7 +19,7 @@ from weakref import WeakSet
 from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick.runs.changes.newest_outcomes import TaskNode
 from tallystick.runs.current import CURRENT
-from tallystick.runs.lanes import LANE, Lane
+from tallystick.runs.lanes import InLane
 from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.races.contestants import contestants_around
 from tallystick.runs.threads import AwaitedThread
@@ -93,39 +93,24 @@ class _Job:
             self.work.set_result(None)
 
 
-class _WithoutExit(Coroutine[Any, Any, Any]):
-    """Lets `sys.exit` fail a task, and not end the loop. An `async def` would miss a cancel before its first line."""
+class _WithoutExit(InLane):
+    """Lets `sys.exit` fail a task, and not end the loop."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], node: TaskNode) -> None:
-        self.__wrapped__, self._pid = coroutine, os.getpid()
-        self._node, self._lane, self._has_begun = node, Lane(), False
+        super().__init__(coroutine)
+        self._node, self._pid = node, os.getpid()
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.__wrapped__, name)
+    def _begin(self) -> None:
+        self._node.begin()
+        super()._begin()
 
-    def __await__(self) -> Any:
-        return self  # A task factory may await this in a coroutine of its own.
-
-    def __next__(self) -> Any:
-        return self.send(None)
-
-    def send(self, value: Any) -> Any:
-        return self._resume(self.__wrapped__.send, value)
-
-    def throw(self, *error: Any) -> Any:
-        return self._resume(self.__wrapped__.throw, *error)
-
-    def close(self) -> None:
-        self.__wrapped__.close()
+    def _end(self) -> None:
+        self._node.end()
+        super()._end()
 
     def _resume(self, method: Callable[..., Any], *args: Any) -> Any:
-        if not self._has_begun:
-            self._has_begun = True
-            self._node.begin()
-            LANE.set(self._lane)
-        has_ended = True  # Unless it yields, since a result comes as `StopIteration`.
         try:
-            awaited, has_ended = method(*args), False
+            return super()._resume(method, *args)
         except SystemExit as error:
             if os.getpid() != self._pid or is_from_signal_handler(error):
                 raise
@@ -134,13 +119,6 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
             if os.getpid() != self._pid or is_from_signal_handler(error) or _has_default_interrupt():
                 raise
             raise RuntimeError("the code of the workflow raised KeyboardInterrupt") from error
-        finally:
-            if has_ended:
-                self._node.end()
-                self._lane.end()
-        if awaited is not None:  # `asyncio.sleep(0)` yields None, and keeps the order of tasks.
-            self._lane.waits()
-        return awaited
 
 
 def _has_default_interrupt() -> bool:

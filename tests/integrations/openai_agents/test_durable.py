@@ -484,6 +484,44 @@ def test_a_replay_does_not_change_the_session_again():
     assert execute(body) == [[], "b", 3]
 
 
+@pytest.mark.parametrize("place", ["unrecorded", "recorded", "after the wait"])
+def test_a_replay_warns_of_a_change_that_an_older_worker_may_have_made(place):
+    executions = []
+
+    async def body(agent):
+        session = TallystickSessions(agent.client).session("ann")
+        executions.append(agent)
+        if place != "after the wait":
+            # 0.3.0 wrote to a session as if it were outside the run.
+            with outside_runs() if place == "unrecorded" and len(executions) == 1 else nullcontext():
+                await session.get_items()
+                await session.add_items([{"role": "user", "content": "hello"}])
+        await agent.sleep(5)
+        await session.add_items([{"role": "user", "content": "bye"}])
+
+    execute(body)
+    assert ["a worker of 0.3.0" in each for each in PROGRAM["warnings"]] == [True] * (place == "unrecorded")
+
+
+def test_the_replay_of_a_tool_warns_of_equal_steps_whose_order_is_left_to_chance():
+    @tallystick.step
+    async def draw():
+        return "ticket"
+
+    async def draw_after(delay_s):
+        await asyncio.sleep(delay_s)
+        return await draw()
+
+    async def lottery():
+        await asyncio.gather(draw_after(1), draw_after(2))
+        await tallystick.current_run().agent.sleep(10)
+        return "drawn"
+
+    player = Agent(name="player", model=calling("lottery"), tools=[function_tool(lottery)])
+    execute(lambda _: answer(player))
+    assert ["could swap their results" in each for each in PROGRAM["warnings"]] == [True]
+
+
 def test_a_removal_that_is_repeated_with_its_key_takes_one_item():
     async def program(_cluster, client):
         session = TallystickSessions(client).session("ann")

@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 
 import tallystick
+from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import happened, has_status, note, simulated
 
 pytestmark = pytest.mark.slow
@@ -195,3 +196,47 @@ async def test_a_replay_does_not_give_the_refused_task_the_outcome_of_its_rival(
         raise ExceptionGroup("refused", [*filter(None, await asyncio.gather(*tasks, return_exceptions=True))])
 
     assert (await swap_warnings(client, strict, body, "failed"), orders, happened) == ([True], [], [])
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+@simulated()
+async def test_the_replay_of_a_race_warns_unless_its_winner_is_stored(cluster, client, is_open):
+    async def body(agent):
+        async def contest(name, delay_s):
+            await after(delay_s, Account(name).charge)
+            await agent.sleep(delay_s * (20 if is_open else 1), key=name)
+
+        await agent.first(ann=contest("ann", 1), bob=contest("bob", 1.5))
+        await agent.sleep(10)
+
+    assert (await swap_warnings(client, strict, body, "done"), happened) == ([True] * is_open, ["ann", "bob"])
+
+
+async def continue_plain_run(client, body):
+    """Execute a plain run that fails at its end, and then once more."""
+    errors = [ConnectionError()]
+    warn_once.cache_clear()
+
+    async def plain(agent):
+        await body(agent)
+        if errors:
+            raise errors.pop()
+
+    with pytest.raises(ConnectionError):
+        await client.agent("a").run(plain)
+    await client.agent("a").run(plain)
+    assert happened == ["ann", "bob"]
+
+
+@pytest.mark.parametrize("shape", BY_CHANCE)
+@simulated()
+async def test_a_plain_run_warns_when_it_is_continued(cluster, client, caplog, shape):
+    await continue_plain_run(client, lambda _agent: BY_CHANCE[shape](Account("ann").charge, Account("bob").charge))
+    assert SWAP in caplog.text
+
+
+@pytest.mark.parametrize("shape", [one_after_the_other, in_one_task, lambda _, ann, bob: asyncio.gather(ann(), bob())])
+@simulated()
+async def test_a_plain_run_with_a_fixed_order_does_not(cluster, client, caplog, shape):
+    await continue_plain_run(client, lambda agent: shape(agent, Account("ann").charge, Account("bob").charge))
+    assert SWAP not in caplog.text

@@ -126,6 +126,7 @@ class Contestant:
     Attributes:
         caller: the task that awaits its race.
         has_lost: an earlier execution has stored another winner.
+        has_stored_calls: an earlier execution has stored its calls together with the winner.
         calls: by their keys.
         loops: for each loop of a framework's agent that it has begun, the digest of the agent's name and the key.
         is_past_replay: set when it has ended, or makes a call that has no stored outcome.
@@ -150,6 +151,7 @@ class Contestant:
         self.race: Final = race
         self.caller: Final = asyncio.current_task()
         self.has_lost: Final = has_lost
+        self.has_stored_calls: Final = earlier is not None
         self.calls: Final[dict[str, MadeCall]] = {}
         self.loops: Final[set[str]] = set()
         self.is_past_replay: Final = asyncio.Event()

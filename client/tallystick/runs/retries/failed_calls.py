@@ -56,6 +56,13 @@ async def forget_inner_failures(call: Call) -> None:
             await run.replay.notes.forget(call.to_forget)
 
 
+def forget_after_cancel(attempt: Scope) -> None:
+    """Let a cancelled step repeat the inner calls that had just failed, unless its own key may stand for a fallback."""
+    failures = attempt.failures.without_later_call()
+    if failures and not (attempt.has_taken_key or attempt.run.has_ended):
+        attempt.run.replay.notes.withdraw([note for failure in failures for note in failure.notes])
+
+
 def replayed_error(call: Call, failure: Note) -> BaseException:
     """Return the error to raise for a call whose failure is stored."""
     error = asyncio.CancelledError() if failure.value.get("is_cancel") else rebuilt_error(failure.value["error"])

@@ -7,6 +7,7 @@
 
 The same holds for an attempt at a step that calls steps. But a fallback must not happen beside the call that it has
 replaced, so a failure stays if its handler has done work, and a later error has come from there or from further on.
+An attempt that is cancelled, as by a failed sibling, forgets the failures that no call followed.
 """
 
 from __future__ import annotations
@@ -217,6 +218,10 @@ class Failures:
         # `gather` raises one of several failures. Nothing can depend on the others if no call has followed them.
         last = max((number for key, (_, number, _) in self._last_calls.items() if key not in chain), default=0)
         return [each for each in self._raised if (each.calls_before >= last or each in ending) and each not in kept]
+
+    def without_later_call(self) -> list[Failure]:
+        """Return the failures that no call has followed, so that nothing stored depends on them."""
+        return [each for each in self._raised if each.calls_before == self._calls and not each.is_waiting]
 
     def that_ended(self, error: BaseException, *, is_strict: bool = False) -> list[Failure]:
         """Return the failures that a workflow forgets when it is retried after this error. It keeps the others."""
