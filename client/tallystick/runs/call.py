@@ -121,6 +121,11 @@ class Call:
         return any(each.is_stopped for each in self.contestants)
 
     @property
+    def is_in_loser(self) -> bool:
+        """Whether it is made in a loser of a race, or in a step that such a loser has called."""
+        return any(each.is_stopped for each in self.all_contestants)
+
+    @property
     def does_work(self) -> bool:
         """Whether it is a step, a child or a write, as opposed to a wait or a read."""
         return bool(self.step or self.effect or self.once_per is not None or self.label.startswith(CHILD))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
+import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -26,9 +27,10 @@ class Lane:
 
     Attributes:
         calls: the number of the run's calls that it is in.
+        is_in_handler: it was started while an error was being handled, or by a lane that was.
     """
 
-    __slots__ = ("calls", "depth", "ended", "start", "waited")
+    __slots__ = ("calls", "depth", "ended", "is_in_handler", "start", "waited")
 
     def __init__(self, *, is_thread: bool = False) -> None:
         self.start: Final = here()
@@ -36,6 +38,8 @@ class Lane:
         self.calls = 0
         self.waited = next(_ticks) if is_thread else 0
         self.ended = math.inf
+        is_inherited = self.start is not None and self.start.lane.is_in_handler
+        self.is_in_handler: Final[bool] = is_inherited or isinstance(sys.exception(), Exception)
 
     def waits(self) -> None:
         """Record that its task waits."""

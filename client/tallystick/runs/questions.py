@@ -408,8 +408,9 @@ class Questions:
         raise NotFound(f"agent {agent!r} has no question with the id {question_id!r}", reason=Reason.QUESTION_NOT_FOUND)
 
     async def _store_and_wait(self, question: Question, timeout_s: float | None) -> JSON:
-        stored = await self.store(question)
-        logger.warning("agent %s has a question; answer it with: %s", question.agent, self._command(stored))
+        stored, is_answered = await self._store(question)
+        if not is_answered:
+            logger.warning("agent %s has a question; answer it with: %s", question.agent, self._command(stored))
         try:
             return await self.wait(question.agent, question.id, timeout_s)
         except TimeoutError:
@@ -424,6 +425,10 @@ class Questions:
             AlreadyExists: the agent asks another question with this id.
             Invalid: the question is too large, or the id is not valid.
         """
+        return (await self._store(question))[0]
+
+    async def _store(self, question: Question) -> tuple[Question, bool]:
+        """Also return whether it is answered already."""
         question = self._as_stored(question)
         size_bytes = len(encode(question.to_json()))
         if size_bytes > QUESTION_BYTES:
@@ -438,11 +443,11 @@ class Questions:
         with suppress(Conflict):
             async with self.storing(question):
                 await log.append(asking(question), expected_seq=0)
-            return question
-        stored, _ = await self._read(log, question.id)
+            return question, False
+        stored, is_answered = await self._read(log, question.id)
         if not stored.is_same(question):
             raise id_in_use(question)
-        return stored
+        return stored, is_answered
 
     async def has_other_of_run(self, question: Question) -> bool:
         """Return whether the run of a question has stored a different one under its id."""

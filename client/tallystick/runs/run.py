@@ -157,6 +157,11 @@ class Run:
                 "may after a deadline, so that call wasn't made. If it is a cleanup, make it by hand, and move it into "
                 "the workflow"
             )
+        elif self.has_ended and not self.workflow:  # Nor does `gather`, once it has raised the error of another task.
+            pitfalls.warn_once(
+                f"a task or thread has called {step.label} after its run had ended, so that call wasn't made. If it is "
+                "a cleanup, continue the run or make it by hand. asyncio.TaskGroup lets all its tasks clean up first"
+            )
         self.check_running()
         if step.takes_state and caller.scope.has_state:
             raise RuntimeError(f"{step.label} takes the state inside a step that has it: pass it on as an argument")

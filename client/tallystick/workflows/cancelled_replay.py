@@ -58,12 +58,17 @@ class CancelledReplay:
     def may_hold(self) -> bool:
         return self._hold.may_delay_cancel
 
+    @property
+    def has_warned_of_error(self) -> bool:
+        """Whether the run has the warning of `warn_of_error`."""
+        return self._replay.notes.get(DIVERGED, _WARNING_KEY) is not None
+
     async def hold(self, call: Call) -> None:
         await self._hold.decide(call, [], self._error_at(call))
 
     def warn_if_early(self) -> None:
         progress, notes = self._progress, self._replay.notes
-        if progress.unasked_effect() or notes.get(DIVERGED, _WARNING_KEY):  # Those have their own warnings.
+        if progress.unasked_effect() or self.has_warned_of_error:  # Those have their own warnings.
             return
         calls = progress.open.values()
         was_further = self._cancellation.is_replaying and (progress.waits or progress.lacks_newest_call())
@@ -103,7 +108,7 @@ class CancelledReplay:
 
     def warn_of_error(self, cancel: BaseException | None = None) -> None:
         """Give the run a warning if its cancel stops the handling of a new error."""
-        if (error := self._errors.behind(cancel)) and not self._replay.notes.get(DIVERGED, _WARNING_KEY):
+        if (error := self._errors.behind(cancel)) and not self.has_warned_of_error:
             error = with_stored_path(error, self._stored_path)
             warning = (
                 f"the replay of a cancelled run of agent {self._scope.run.agent[1]} has raised {error}. The cancel has "

@@ -29,7 +29,6 @@ from tallystick.workflows.direct_model_calls import DirectModelCalls
 from tallystick.workflows.ending import Ending
 from tallystick.workflows.failed_cleanups import (
     FailedCleanups,
-    SkippedCalls,
     check_cancelled_attempt,
     check_cleanup_call,
     is_in_loser,
@@ -37,11 +36,12 @@ from tallystick.workflows.failed_cleanups import (
 from tallystick.workflows.late_spending import LateSpending
 from tallystick.workflows.new_errors import note_if_in_handler
 from tallystick.workflows.restores import Restore
+from tallystick.workflows.skipped_cleanups import SkippedCleanups
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.unrecorded_writes import UnrecordedWrites
-from tallystick.workflows.values import Suspended
+from tallystick.workflows.values import Cancelled, Suspended
 
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""
@@ -68,7 +68,7 @@ class WorkflowControl:
         self._code, self._suspension, self._cancellation = code, suspension, cancellation
         self._cuts, self._restore = cuts, restore
         self._abandoned = AbandonedThreads(cancellation, suspension)
-        self.skipped_calls: Final = SkippedCalls()
+        self.skipped_cleanups: Final = SkippedCleanups()
         self.failed_cleanups: Final = FailedCleanups()
         self._call_count = 0
         self.late_spending: Final = LateSpending(stored, output, delays)
@@ -128,7 +128,7 @@ class WorkflowControl:
                 self._restore.call_is_made(call)
         if _may_undo(call):
             for each in call.caller.scope.chain:
-                each.failures.step_runs(call.label, call.caller.handling)
+                each.failures.step_runs(call)
 
     @asynccontextmanager
     async def queueing(self, call: Call, lock: asyncio.Lock) -> AsyncGenerator[None]:
@@ -217,8 +217,10 @@ class WorkflowControl:
             self._suspension.raise_if_lost(error)  # The look-up may have failed.
             if is_cancel(error):
                 self._cancellation.note_cancel(call)
-            if call.caller.is_thread and _may_undo(call) and not self._suspension.over.done():
-                self.skipped_calls.call_ends(call, error)
+            if error is None:
+                self.skipped_cleanups.call_returns(call)
+            elif self._is_final_cancel(error):
+                self.skipped_cleanups.call_is_cancelled(call, error, may_undo=_may_undo(call))
             if call.caller.handling is not None and _may_undo(call) and not self._suspension.over.done():
                 check_cleanup_call(call, error, is_run_cancelled=self._cancellation.is_delivered)
                 # In the function's own task or thread, only its code can have dropped an error.
@@ -231,6 +233,11 @@ class WorkflowControl:
             self._abandoned.call_ends(call, error)
             self._cancellation.call_ends(call, error)
             self._count_call(call, -1)
+
+    def _is_final_cancel(self, error: BaseException) -> bool:
+        """Return whether an error is the run's cancel or that of a thread, and not part of a suspension."""
+        is_final = isinstance(error, Cancelled) or (is_cancel(error) and self._cancellation.is_delivered)
+        return is_final and not self._suspension.over.done()
 
     def _count_call(self, call: Call, change: int) -> None:
         self.direct_model_calls.check_captured(call.caller.scope)

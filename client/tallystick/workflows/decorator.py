@@ -252,7 +252,8 @@ def workflow(
     returns, if the run has a budget or uses limits. The attempts may still make calls of their own, but no other call
     or attempt begins. A step that only waits, such as for a person or a permit, doesn't delay the end. A cancel or the
     run's `timeout` interrupts the async steps without changing the run's outcome. After ten minutes they are
-    interrupted too, and the run gets a warning.
+    interrupted too, and the run gets a warning. An unfinished task doesn't reach its `finally` steps until a retry
+    continues it, so a failed run warns if that task has made an effect. `asyncio.TaskGroup` lets it clean up at once.
 
     Equal steps or questions are known only by their order. If threads call them in parallel, or tasks that also
     wait for something other than the run's calls, a replay could swap their results, so the run gets a warning. In a

@@ -412,6 +412,8 @@ class Execution:
                     self._cancelled_replay.warn_of_error(error)
                     with self.suspension.reaching_store():
                         await self._replay.divergence.warn_of_unasked(scope, is_cancelled=True)
+                if not self._cancelled_replay.has_warned_of_error:
+                    self.control.skipped_cleanups.warn_of_interruption(scope)
                 return workflow_pb2.RUN_STATUS_CANCELLED, None
             return workflow_pb2.RUN_STATUS_FAILED, await self._failure(scope, error)
 
@@ -467,6 +469,8 @@ class Execution:
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
         self.cancellation.progress.warn_of_early_loss()
         await self.control.ending.wait(self._scope, self._ended_s)
+        if status == workflow_pb2.RUN_STATUS_FAILED:
+            await self.control.skipped_cleanups.warn_of_left_tasks(self._scope)
         await self.suspension.check_not_over()
         self.run.has_ended = True
         await self.cancellation.wait_for_threads(since_s=self._ended_s)  # The agent's next run must not overtake them.

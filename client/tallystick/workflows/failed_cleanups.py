@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from typing import Final
-from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
@@ -13,7 +12,6 @@ from tallystick.runs.races.contestants import contestants_around
 from tallystick.runs.retries.failures import replaces_cancel
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
-from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.cancellation import is_cancel
 from tallystick.workflows.code import Code
 from tallystick.workflows.suspension import Suspension
@@ -23,31 +21,6 @@ CANCELLED_TASKS_S: Final = 600.0
 """How long a run whose function has ended waits for its cancelled tasks, and a cancelled turn for its tools."""
 
 _LOOK_AGAIN_S: Final = 0.1
-
-
-class SkippedCalls:
-    """Warns if a thread gets its cancel in a call that may belong to a `finally` block.
-
-    A thread can't get the cancel during a step, so it may leave a `try` block in the ordinary way before it does.
-    """
-
-    def __init__(self) -> None:
-        self._last_labels: WeakKeyDictionary[object, str] = WeakKeyDictionary()
-
-    def call_ends(self, call: Call, error: BaseException | None) -> None:
-        """Take the end of a call on a thread that may undo work."""
-        scope, task = call.caller.scope, POOL_TASK.get()
-        thread = task or self
-        last, self._last_labels[thread] = self._last_labels.get(thread), call.label
-        if not isinstance(error, Cancelled) or call.attempts or scope.run.replay.stored.get(call.name):
-            return
-        if last == call.label or (task and last is None and not scope.inside):
-            return  # It is the next item of a loop, or all that its thread does.
-        scope.run.replay.notes.warn(
-            f"blocking code has got a cancel in its call of {call.label}, so that call wasn't made. If it is a cleanup "
-            "in a `finally` block, make it by hand, and end the `try` block with a call such as agent.now(). Any other "
-            "call is meant to be left out"
-        )
 
 
 class FailedCleanups:
@@ -94,14 +67,9 @@ class FailedCleanups:
 
 
 def check_cleanup_call(call: Call, error: BaseException | None, *, is_run_cancelled: bool) -> None:
-    """Take the end of a call that may undo work, in case the code has made it because it failed or was cut off."""
-    scope, has_lost = call.caller.scope, any(each.is_stopped for each in call.all_contestants)
+    """Take the end of a call that may undo work, in case the code has made it because it was cut off."""
+    scope = call.caller.scope
     if not is_cancel(call.caller.handling):
-        if is_run_cancelled and isinstance(error, asyncio.CancelledError) and scope.failures.own(call.caller.handling):
-            scope.run.replay.notes.warn(
-                f"the run's cancel has interrupted {call.label} while the code was handling an error, so the rest of "
-                "that `except` or `finally` block was skipped. If the block is a cleanup, finish it by hand"
-            )
         return
     is_in_tool = (outer := function_in(scope.inside)).startswith(("tool/", "task/"))
     if is_cancel(error):
@@ -110,9 +78,9 @@ def check_cleanup_call(call: Call, error: BaseException | None, *, is_run_cancel
                 f"{outer} was cut off, and another cancel has stopped the call of {call.label} in its cleanup. Check "
                 "what it has left, and move that cleanup into the workflow"
             )
-    elif isinstance(error, Exception) and (has_lost or (is_in_tool and is_run_cancelled)):
+    elif isinstance(error, Exception) and (call.is_in_loser or (is_in_tool and is_run_cancelled)):
         _warn(scope, call.label, error)
-    elif is_in_tool and not (is_run_cancelled or has_lost):
+    elif is_in_tool and not (is_run_cancelled or call.is_in_loser):
         scope.run.replay.notes.warn(
             f"{outer} was cut off, and has called {call.label} in its cleanup. If that undid its earlier steps, a "
             "retry still counts them as done, so start a new run instead"

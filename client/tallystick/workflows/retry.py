@@ -15,6 +15,7 @@ from tallystick.runs.retries.failures import EFFECT_AFTER, STEP_AFTER, Failure
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Scope
 from tallystick.workflows.failed_children import FailedChildren
+from tallystick.workflows.skipped_cleanups import LEFT_TASKS_KEY
 
 logger = logging.getLogger(__name__)
 logger.addFilter(lambda _record: not is_dry_run())
@@ -63,6 +64,7 @@ class Retry:
 
     async def begin(self, failure: Mapping[str, Any], now_unix_ms: Callable[[], Awaitable[int]]) -> None:
         """Read the stored error before its notes are forgotten. Only the first execution of a retry still has them."""
+        self._replay.notes.withdraw_warning(LEFT_TASKS_KEY)
         notes = self._replay.notes.named(failure.get("forget", ()))
         if failure.get(EFFECT_AFTER) or STEP_AFTER not in failure:
             self._replay.divergence.note_retry_after_cleanup(self._replay.retries)

@@ -413,7 +413,12 @@ class Suspension:
         if is_own or (isinstance(error, Unavailable | Undecided) and not is_ordinary(error)):
             if not self.over.done():
                 run = self._stored
-                logger.warning("run %s of agent %s is left to be recovered: %s", run.id, run.agent, error)
+                logger.warning(
+                    "run %s of agent %s is left to be recovered, unless it was ended by force: %s",
+                    run.id,
+                    run.agent,
+                    error,
+                )
             self.abandon()
             raise suspended() from None
 

@@ -384,6 +384,24 @@ def test_an_outer_cleanup_does_not_hide_that_the_inner_one_was_skipped(client):
     assert ["tidy_up, so that call wasn't made" in each for each in run.info().warnings] == [True]
 
 
+@tallystick.workflow
+def tidies_up_with_the_same_step(agent):
+    try:
+        outlast_cancel(0)
+    finally:
+        outlast_cancel(1)
+
+
+def test_a_run_warns_of_a_skipped_call_that_equals_its_last_one_but_for_the_arguments(client):
+    with client.worker(tidies_up_with_the_same_step):
+        run = client.agent("finally/same").start(tidies_up_with_the_same_step)
+        until_sync(lambda: effects)
+        run.cancel()
+        with pytest.raises(tallystick.RunCancelled):
+            run.result(timeout_s=WITHIN_S)
+    assert ["so that call wasn't made" in each for each in run.info().warnings] == [True]
+
+
 @pytest.mark.parametrize("ends_with_call", [True, False])
 def test_a_run_warns_if_its_cancel_takes_the_place_of_a_cleanup(client, ends_with_call):
     with client.worker(tidies_up_finally):

@@ -82,7 +82,8 @@ async def test_a_strict_run_refuses_an_equal_effect_whose_turn_is_left_to_chance
     def body(_agent):
         return BY_CHANCE[shape](Account("ann").charge, Account("bob").charge)
 
-    assert (await swap_warnings(client, strict, body, "failed"), happened) == ([True], ["ann"])
+    of_unfinished_task = [False] * (shape == "started later")
+    assert (await swap_warnings(client, strict, body, "failed"), happened) == ([True, *of_unfinished_task], ["ann"])
 
 
 @pytest.mark.parametrize("delay_s", [0, 1])
@@ -240,3 +241,20 @@ async def test_a_plain_run_warns_when_it_is_continued(cluster, client, caplog, s
 async def test_a_plain_run_with_a_fixed_order_does_not(cluster, client, caplog, shape):
     await continue_plain_run(client, lambda agent: shape(agent, Account("ann").charge, Account("bob").charge))
     assert SWAP not in caplog.text
+
+
+@simulated()
+async def test_counted_calls_that_never_overlapped_do_not_overlap_in_a_replay(cluster, client):
+    @tallystick.step
+    async def fetch(delay_s):
+        await asyncio.sleep(delay_s)
+
+    @tallystick.step(identified_by=())
+    async def reply(name):
+        happened.append(name)
+
+    async def answer(name, delay_s):
+        await fetch(delay_s)
+        await reply(name)
+
+    await continue_plain_run(client, lambda _agent: asyncio.gather(answer("bob", 2), answer("ann", 1)))

@@ -106,12 +106,23 @@ def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
     elif forgotten and not scope.inside:
         text = "the run of agent %s ended with its own %s, so its next execution tries its %d failed calls again"
         logger.warning(text, scope.run.agent[1], type(error).__name__, len(forgotten))
+    if not scope.inside and isinstance(error, Exception) and not scope.failures.cleanup_while_waiting(error):
+        _warn_of_undo(scope, error)
     notes = [note for failure in forgotten for note in failure.notes]
     if step := fallback_among(notes):
         scope.failures.fallback_in = step
         if not scope.inside:
             pitfalls.warn_once(FALLBACK_WARNING.format(step))
     return notes
+
+
+def _warn_of_undo(scope: Scope, error: Exception) -> None:
+    if cleanup := scope.failures.cleanups(error).get(EFFECT_AFTER):
+        pitfalls.warn_once(
+            f"a run of agent {scope.run.agent[1]} has called {cleanup} after the error that ended it. If that undid "
+            "earlier steps, a continued run still counts them as done. To try a saga again, pass resume=False, or end "
+            "it with GiveUp"
+        )
 
 
 def forget_behind_result(scope: Scope) -> None:

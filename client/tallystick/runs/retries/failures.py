@@ -128,7 +128,7 @@ class Failures:
             return
         elif not call.has_given_up:
             self._failed_effects.update(dict.fromkeys(self._members_of(handling), label))
-        self._last_effects[id(handling)] = (handling, self._calls, label)  # A failed cleanup may have happened too.
+        self._last_effects[id(handling)] = self._entry(call)  # A failed cleanup may have happened too.
 
     def failed_effect_after(self, failures: Iterable[Failure]) -> str:
         """Return the name of an effect that may have happened in a handler of these failures, and has failed; or ""."""
@@ -142,10 +142,15 @@ class Failures:
         """Return whether a step, a child or a write has followed a failure, with or without a key."""
         return failure.work_before < self._work
 
-    def step_runs(self, label: str, handling: BaseException | None) -> None:
+    def step_runs(self, call: Call) -> None:
         """Record that a step of the program, a child or a write begins, or gets its stored outcome."""
-        handling = self.own(handling)
-        self._last_steps[id(handling)] = (handling, self._calls, label)
+        self._last_steps[id(self.own(call.caller.handling))] = self._entry(call)
+
+    def _entry(self, call: Call) -> tuple[BaseException | None, int, str]:
+        handling = self.own(call.caller.handling)
+        # A cleanup after a cancel counts as one more call, since it may follow the error of a sibling.
+        follows_error = isinstance(handling, asyncio.CancelledError) and not call.is_in_loser
+        return handling, self._calls + follows_error, call.label
 
     def task_begins(self, handling: BaseException | None) -> None:
         """Record that the code starts a task or a thread. Any thread may call this."""

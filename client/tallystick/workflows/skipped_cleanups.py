@@ -1,0 +1,87 @@
+"""Warn where a cancel or an error may have kept a cleanup from being made.
+
+Nothing shows whether a call is in a `finally` block that the code has entered without an error. So these warnings name
+what was left out, and a person decides whether that was a cleanup.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.call import Call
+from tallystick.runs.current import FRAMEWORK_LOOPS
+from tallystick.runs.lanes import LANE, Lane
+from tallystick.runs.scope import Scope
+from tallystick.workflows.values import Cancelled
+
+LEFT_TASKS_KEY: Final = digest_of(["left tasks"])
+"""The key of the warning about a failed run's unfinished tasks. A retry withdraws it, since it continues them."""
+
+
+class SkippedCleanups:
+    """Follows the calls of one execution."""
+
+    def __init__(self) -> None:
+        self._interruption = ""
+        self._outer_lane = LANE.get()
+        self._with_effects: dict[Lane, str] = {}
+        """For each task or thread, the last effect that it or one of its children has finished outside steps."""
+
+    def call_returns(self, call: Call) -> None:
+        """Record a call that has returned its result."""
+        scope, lane = call.caller.scope, LANE.get()
+        if scope.run.replay.is_effect(call) and not (scope.inside or FRAMEWORK_LOOPS.get()):
+            while lane and lane is not self._outer_lane:
+                self._with_effects[lane] = call.label
+                lane = lane.start.lane if lane.start else None
+
+    def call_is_cancelled(self, call: Call, error: BaseException, *, may_undo: bool) -> None:
+        """Record a call that the run's cancel has ended. A thread can't get that during a step, only before one."""
+        scope, replay = call.caller.scope, call.caller.scope.run.replay
+        has_begun = bool(call.attempts or replay.stored.get(call.name))
+        if isinstance(error, Cancelled) and may_undo:
+            if not has_begun:
+                replay.notes.warn(
+                    f"blocking code has got a cancel in its call of {call.label}, so that call wasn't made. If it is a "
+                    "cleanup in a `finally` block, make it by hand, and end the `try` block with a call such as "
+                    "agent.now(). Any other call is meant to be left out"
+                )
+        elif _handles_error(call) and (may_undo or not FRAMEWORK_LOOPS.get()):
+            self._interruption = (
+                f"the run's cancel has interrupted {call.label} while the code was handling an error, so the rest of "
+                "that `except` or `finally` block was skipped. If the block is a cleanup, finish it by hand"
+            )
+        elif may_undo and has_begun and call.step and replay.is_effect(call) and not scope.inside:
+            self._interruption = self._interruption or (
+                f"the run's cancel has interrupted {call.label}, so check whether that has taken effect. If it is a "
+                "cleanup in a `finally` block, finish the block by hand"
+            )
+
+    def warn_of_interruption(self, scope: Scope) -> None:
+        """Call this if the run ends as cancelled."""
+        if self._interruption:
+            scope.run.replay.notes.warn(self._interruption)
+
+    async def warn_of_left_tasks(self, scope: Scope) -> None:
+        """Call this if the run fails, once its last attempts have ended."""
+        if self._left_effect():
+            await scope.order.wait(math.inf)  # A task may be about to return the result of such an attempt.
+        if effect := self._left_effect():
+            scope.run.replay.notes.warn(
+                f"workflow {scope.run.workflow} has failed while a task that had called {effect} was unfinished, so "
+                "any cleanup of that task hasn't run. A retry continues the task. To let it clean up at once, use "
+                "asyncio.TaskGroup, or give `gather` the argument return_exceptions=True",
+                LEFT_TASKS_KEY,
+            )
+
+    def _left_effect(self) -> str:
+        return next((label for lane, label in self._with_effects.items() if lane.ended == math.inf), "")
+
+
+def _handles_error(call: Call) -> bool:
+    scope, lane = call.caller.scope, LANE.get()
+    if (handling := scope.failures.own(call.caller.handling)) is not None:
+        return isinstance(handling, Exception)
+    return not scope.inside and lane is not None and lane.is_in_handler

@@ -1,0 +1,197 @@
+"""Cleanups that a cancel or the error of another task interrupts, and the retries that follow."""
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tallystick.runs.pitfalls import warn_once
+from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+
+pytestmark = pytest.mark.slow
+
+
+@tallystick.step(attempts=1)
+async def fetch(name):
+    await asyncio.sleep(2 if name == "late" else 1)
+    if "repaired" not in happened:
+        raise ConnectionError(name)
+    return name
+
+
+@tallystick.step
+async def refund():
+    happened.append("refund")
+    await asyncio.sleep(30)
+
+
+@tallystick.step
+async def pay_back(*, effect_key):
+    await refund.__wrapped__()
+
+
+async def wait_for(wait):
+    happened.append("refund")
+    await wait
+
+
+CLEANUPS = {
+    "step": lambda _: refund(),
+    "effect": lambda _: pay_back(),
+    "gather": lambda _: asyncio.gather(refund()),
+    "sleep": lambda agent: wait_for(agent.sleep(300)),
+    "question": lambda agent: wait_for(agent.ask("Refund?")),
+}
+
+
+@tallystick.workflow(strict=True)
+async def saga(agent, cleanup, fails):
+    try:
+        if fails:
+            await fetch("early")
+    finally:
+        await CLEANUPS[cleanup](agent)
+        await note("released")
+
+
+async def warnings_after_cancel(client, cleanup, *, fails):
+    async with client.worker(saga):
+        run = await client.agent("a").start(saga, cleanup, fails)
+        await has_happened("refund")
+        if cleanup in ("sleep", "question"):
+            await has_status(run, "waiting")
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert "released" not in happened
+    return (await run.info()).warnings
+
+
+@pytest.mark.parametrize("cleanup", CLEANUPS)
+@simulated()
+async def test_a_run_warns_if_its_cancel_interrupts_the_cleanup_of_an_error(cluster, client, cleanup):
+    warnings = await warnings_after_cancel(client, cleanup, fails=True)
+    assert ["while the code was handling an error" in each for each in warnings] == [True]
+
+
+@pytest.mark.parametrize("cleanup", ["effect", "sleep"])
+@simulated()
+async def test_without_an_error_it_warns_of_an_interrupted_effect(cluster, client, cleanup):
+    warnings = await warnings_after_cancel(client, cleanup, fails=False)
+    assert ["pay_back, so check whether" in each for each in warnings] == [True] * (cleanup == "effect")
+
+
+@tallystick.step(attempts=1)
+async def close_slowly(how):
+    try:
+        return await fetch("early")
+    except ConnectionError:
+        if how == "step":
+            await note("fallback")
+        if how == "own key":
+            happened.append(f"fallback with key {bool(tallystick.current_run().effect_key)}")
+        if "repaired" not in happened:
+            await asyncio.sleep(30)
+        return "handled"
+
+
+@tallystick.workflow(strict=True)
+async def siblings(agent, how):
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(fetch("late")), group.create_task(close_slowly(how))]
+    return [task.result() for task in tasks]
+
+
+@pytest.mark.parametrize(("how", "result"), [("nothing", "early"), ("step", "handled"), ("own key", "handled")])
+@simulated()
+async def test_a_retry_repeats_the_failed_call_of_a_cancelled_step_unless_it_had_a_fallback(
+    cluster, client, how, result
+):
+    async with client.worker(siblings):
+        await has_status(run := await client.agent("a").start(siblings, how), "failed")
+        happened.append("repaired")
+        await run.retry()
+        assert await run.result() == ["late", result]
+
+
+@tallystick.step
+async def book(action, *, effect_key):
+    happened.append(action)
+
+
+async def book_and_wait():
+    await book("booked")
+    try:
+        await asyncio.sleep(0 if "repaired" in happened else 5)
+        await fetch("early")
+    except asyncio.CancelledError:
+        await book("released")
+        raise
+
+
+@tallystick.workflow(strict=True)
+async def undoes_in_a_step(agent):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(fetch("late"))
+        group.create_task(tallystick.step(book_and_wait)())
+
+
+@simulated()
+async def test_a_retry_warns_of_an_undo_inside_a_cancelled_step(cluster, client, caplog):
+    async with client.worker(undoes_in_a_step):
+        await has_status(run := await client.agent("a").start(undoes_in_a_step), "failed")
+    await run.retry()
+    assert (happened, "book after the error that ended it" in caplog.text) == (["booked", "released"], True)
+
+
+@simulated()
+async def test_a_plain_run_warns_of_an_undo_when_it_fails(cluster, client, caplog):
+    async def trip(_agent):
+        await book("booked")
+        try:
+            await fetch("early")
+        finally:
+            await book("released")
+
+    warn_once.cache_clear()
+    with pytest.raises(ConnectionError):
+        await client.agent("a").run(trip)
+    assert "a continued run still counts them as done" in caplog.text
+
+
+async def book_for_a_while():
+    await book("booked")
+    try:
+        await refund()
+    finally:
+        await book("released")
+
+
+@tallystick.workflow(strict=True)
+async def gathers(agent, has_cleanup):
+    await asyncio.gather(fetch("early"), book_for_a_while() if has_cleanup else pay_back())
+
+
+@pytest.mark.parametrize("has_cleanup", [True, False])
+@simulated()
+async def test_a_failed_run_warns_of_an_unfinished_task_until_a_retry_continues_it(cluster, client, has_cleanup):
+    async with client.worker(gathers):
+        await has_status(run := await client.agent("a").start(gathers, has_cleanup), "failed")
+        assert ["book was unfinished" in each for each in (await run.info()).warnings] == [True] * has_cleanup
+        happened.append("repaired")
+        await run.retry()
+        await run.result()
+    assert ((await run.info()).warnings, "released" in happened) == ((), has_cleanup)
+
+
+@simulated()
+async def test_a_plain_run_warns_of_the_call_that_such_a_task_can_no_longer_make(cluster, client, caplog):
+    async def plain(_agent):
+        tasks.append(asyncio.create_task(book_for_a_while()))
+        await asyncio.gather(fetch("early"), *tasks)
+
+    tasks = []
+    warn_once.cache_clear()
+    with pytest.raises(ConnectionError):
+        await client.agent("a").run(plain)
+    await asyncio.wait(tasks)
+    assert (happened, "book after its run had ended" in caplog.text) == (["booked", "refund"], True)
