@@ -6,6 +6,7 @@ what was left out, and a person decides whether that was a cleanup.
 
 from __future__ import annotations
 
+import logging
 import math
 from typing import Final
 
@@ -16,6 +17,8 @@ from tallystick.runs.lanes import LANE, Lane
 from tallystick.runs.scope import Scope
 from tallystick.workflows.values import Cancelled
 
+logger = logging.getLogger(__name__)
+
 LEFT_TASKS_KEY: Final = digest_of(["left tasks"])
 """The key of the warning about a failed run's unfinished tasks. A retry withdraws it, since it continues them."""
 
@@ -24,22 +27,22 @@ class SkippedCleanups:
     """Follows the calls of one execution."""
 
     def __init__(self) -> None:
-        self._interruption = ""
+        self._interruption = self._interrupted_effect = ""
         self._outer_lane = LANE.get()
         self._with_effects: dict[Lane, str] = {}
         """For each task or thread, the last effect that it or one of its children has finished outside steps."""
 
     def call_returns(self, call: Call) -> None:
         """Record a call that has returned its result."""
-        scope, lane = call.caller.scope, LANE.get()
-        if scope.run.replay.is_effect(call) and not (scope.inside or FRAMEWORK_LOOPS.get()):
+        if _is_own_effect(call):
+            lane = LANE.get()
             while lane and lane is not self._outer_lane:
                 self._with_effects[lane] = call.label
                 lane = lane.start.lane if lane.start else None
 
     def call_is_cancelled(self, call: Call, error: BaseException, *, may_undo: bool) -> None:
         """Record a call that the run's cancel has ended. A thread can't get that during a step, only before one."""
-        scope, replay = call.caller.scope, call.caller.scope.run.replay
+        replay = call.caller.scope.run.replay
         has_begun = bool(call.attempts or replay.stored.get(call.name))
         if isinstance(error, Cancelled) and may_undo:
             if not has_begun:
@@ -53,16 +56,20 @@ class SkippedCleanups:
                 f"the run's cancel has interrupted {call.label} while the code was handling an error, so the rest of "
                 "that `except` or `finally` block was skipped. If the block is a cleanup, finish it by hand"
             )
-        elif may_undo and has_begun and call.step and replay.is_effect(call) and not scope.inside:
-            self._interruption = self._interruption or (
-                f"the run's cancel has interrupted {call.label}, so check whether that has taken effect. If it is a "
-                "cleanup in a `finally` block, finish the block by hand"
-            )
+        elif may_undo and has_begun and call.step and _is_own_effect(call):
+            self._interrupted_effect = call.label
 
     def warn_of_interruption(self, scope: Scope) -> None:
         """Call this if the run ends as cancelled."""
         if self._interruption:
             scope.run.replay.notes.warn(self._interruption)
+        elif self._interrupted_effect:  # Most such effects are no cleanup, so the run itself gets no warning.
+            logger.warning(
+                "the cancel of a run of agent %s has interrupted %s, so check whether that has taken effect. If it is "
+                "a cleanup in a `finally` block, finish the block by hand",
+                scope.run.agent[1],
+                self._interrupted_effect,
+            )
 
     async def warn_of_left_tasks(self, scope: Scope) -> None:
         """Call this if the run fails, once its last attempts have ended."""
@@ -78,6 +85,12 @@ class SkippedCleanups:
 
     def _left_effect(self) -> str:
         return next((label for lane, label in self._with_effects.items() if lane.ended == math.inf), "")
+
+
+def _is_own_effect(call: Call) -> bool:
+    """Return whether a call is an effect that the workflow makes itself, outside steps and frameworks' agents."""
+    scope = call.caller.scope
+    return scope.run.replay.is_effect(call) and not (scope.inside or FRAMEWORK_LOOPS.get())
 
 
 def _handles_error(call: Call) -> bool:

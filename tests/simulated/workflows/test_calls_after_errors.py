@@ -740,9 +740,7 @@ async def test_a_cancel_reaches_the_item_that_a_retry_repeats(cluster, client):
         await run.cancel()
         await has_status(run, "cancelled")
     assert happened[-2:] == ["paying", "cleanup"]
-    of_replay, of_payment = sorted((await run.info()).warnings)
-    assert "whether a cleanup was skipped" in of_replay
-    assert "pay_item, so check whether that has taken effect" in of_payment
+    assert ["whether a cleanup was skipped" in each for each in (await run.info()).warnings] == [True]
 
 
 @tallystick.step(attempts=2, backoff=0)

@@ -18,16 +18,12 @@ from tests.simulated.workflows.harness import happened, has_happened, has_status
 PROGRAM = {}
 
 
-def pitfalls(caplog):
-    loggers = ("tallystick.runs.pitfalls", "tallystick.runs.changes.divergence", "asyncio")
-    return [each.message for each in caplog.get_records("call") if each.name in loggers]
-
-
 @pytest.fixture(autouse=True)
 def _replays_give_no_warning(caplog):
     warn_once.cache_clear()
     yield
-    assert pitfalls(caplog) == []
+    loggers = ("tallystick.runs.pitfalls", "tallystick.runs.changes.divergence", "asyncio")
+    assert [each.message for each in caplog.get_records("call") if each.name in loggers] == []
 
 
 @tallystick.workflow(strict=True)
@@ -336,7 +332,7 @@ async def test_a_cancel_reaches_every_contestant_once(cluster, client, is_decide
 @pytest.mark.slow
 @pytest.mark.parametrize("after_ms", [*range(6, 24, 2), *range(510, 530, 2), *range(710, 740, 2)])
 @simulated()
-async def test_a_cancel_at_any_moment_is_replayed_at_the_same_place(cluster, client, caplog, after_ms):
+async def test_a_cancel_at_any_moment_is_replayed_at_the_same_place(cluster, client, after_ms):
     async def program(agent):
         try:
             await nested_races(agent)
@@ -350,9 +346,6 @@ async def test_a_cancel_at_any_moment_is_replayed_at_the_same_place(cluster, cli
         await run.cancel()
         await has_status(run, "cancelled")
     assert happened[-1] == "cancelled"
-    if any("cancel has interrupted test_races.charge" in each for each in (await run.info()).warnings):
-        assert len(pitfalls(caplog)) == 1
-        caplog.clear()
 
 
 @pytest.mark.slow

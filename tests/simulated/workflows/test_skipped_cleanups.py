@@ -75,9 +75,9 @@ async def test_a_run_warns_if_its_cancel_interrupts_the_cleanup_of_an_error(clus
 
 @pytest.mark.parametrize("cleanup", ["effect", "sleep"])
 @simulated()
-async def test_without_an_error_it_warns_of_an_interrupted_effect(cluster, client, cleanup):
-    warnings = await warnings_after_cancel(client, cleanup, fails=False)
-    assert ["pay_back, so check whether" in each for each in warnings] == [True] * (cleanup == "effect")
+async def test_without_an_error_the_worker_logs_an_interrupted_effect(cluster, client, caplog, cleanup):
+    assert not await warnings_after_cancel(client, cleanup, fails=False)
+    assert caplog.text.count("pay_back, so check whether") == (cleanup == "effect")
 
 
 @tallystick.step(attempts=1)
