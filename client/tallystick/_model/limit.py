@@ -50,8 +50,8 @@ class Limit:
     Attributes:
         name: Identifies the limit in its namespace.
         concurrency: How many permits can be held at the same time, up to 10,000.
-        rate: How many units are granted in `per_s`. A permit has one unit by default. Grants are spaced evenly, and
-            idle time earns no credit.
+        rate: How many units are granted in `per_s`. A permit has one unit by default, and one with more units than
+            `rate` is refused. Grants are spaced evenly, and idle time earns no credit.
         per_s: The period of the rate in seconds.
 
     Raises:

@@ -259,6 +259,14 @@ class StoredCalls:
         await self._with_origins(sorted(unread, key=lambda each: each.step.begun_seq if each.step else 0))
         return [each.name for each in calls if outer_id in each.origin.outer_ids]
 
+    async def made_in(self, steps: Iterable[str]) -> list[StoredCall]:
+        """Return all calls that were made inside the steps with these names, at any depth."""
+        if not (ids := set(map(digest_of, steps))):
+            return []
+        await self._with_origins([each for each in self.by_name.values() if each.origin == Origin()])
+        calls = (*self.by_name.values(), *self.lasting.values())
+        return [each for each in calls if not ids.isdisjoint(each.origin.outer_ids)]
+
     async def inside_asked_steps(self, calls: Iterable[StoredCall], scope: Scope) -> set[StoredCall]:
         """0.3.0 stored no outer steps. Return those of its calls that began during a step that was asked for."""
         asked, around = scope.chain[0].asked, {each.id for each in scope.chain}

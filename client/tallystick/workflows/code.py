@@ -209,9 +209,8 @@ class Code:
     def _call(self, function: Callable[[], object], future: asyncio.Future[object]) -> None:
         self._run.threads[self] = threading.get_ident()
         POOL_TASK.set(None)  # A task of another run may have started the worker.
-        lanes.LANE.set(lanes.Lane())
         try:
-            with EndingForks():
+            with EndingForks(), lanes.own_lane():
                 end = functools.partial(future.set_result, function())
         except SystemExit:
             end = functools.partial(future.set_exception, RuntimeError("the workflow called sys.exit"))

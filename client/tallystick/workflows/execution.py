@@ -470,7 +470,8 @@ class Execution:
         self.cancellation.progress.warn_of_early_loss()
         await self.control.ending.wait(self._scope, self._ended_s)
         if status == workflow_pb2.RUN_STATUS_FAILED:
-            await self.control.skipped_cleanups.warn_of_left_tasks(self._scope)
+            with self.suspension.reaching_store():
+                await self.control.skipped_cleanups.warn_of_left_tasks(self._scope)
         await self.suspension.check_not_over()
         self.run.has_ended = True
         await self.cancellation.wait_for_threads(since_s=self._ended_s)  # The agent's next run must not overtake them.

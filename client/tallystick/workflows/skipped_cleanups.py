@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import defaultdict
+from collections.abc import Iterator
 from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.lanes import LANE, Lane
+from tallystick.runs.replay import Replay
 from tallystick.runs.scope import Scope
 from tallystick.workflows.values import Cancelled
 
@@ -24,21 +27,27 @@ LEFT_TASKS_KEY: Final = digest_of(["left tasks"])
 
 
 class SkippedCleanups:
-    """Follows the calls of one execution."""
+    """Follows the calls of one execution.
+
+    Attributes:
+        interrupted_effects: the names of the effects that were in progress at the run's cancel.
+    """
 
     def __init__(self) -> None:
-        self._interruption = self._interrupted_effect = ""
+        self._interruption = ""
+        self.interrupted_effects: Final[set[str]] = set()
         self._outer_lane = LANE.get()
         self._with_effects: dict[Lane, str] = {}
-        """For each task or thread, the last effect that it or one of its children has finished outside steps."""
+        """For each task or thread, the last effect that it or one of its children has finished."""
+        self._replayed: dict[Lane | None, list[str]] = defaultdict(list)
+        """For each task or thread, the names of the stored steps that it has passed. They may contain effects."""
 
     def call_returns(self, call: Call) -> None:
         """Record a call that has returned its result."""
-        if _is_own_effect(call):
-            lane = LANE.get()
-            while lane and lane is not self._outer_lane:
-                self._with_effects[lane] = call.label
-                lane = lane.start.lane if lane.start else None
+        if call.caller.scope.run.replay.is_effect(call):
+            self._with_effects.update(dict.fromkeys(self._lanes_around(LANE.get()), call.label))
+        elif call.step and not call.attempts:
+            self._replayed[LANE.get()].append(call.name)
 
     def call_is_cancelled(self, call: Call, error: BaseException, *, may_undo: bool) -> None:
         """Record a call that the run's cancel has ended. A thread can't get that during a step, only before one."""
@@ -56,26 +65,26 @@ class SkippedCleanups:
                 f"the run's cancel has interrupted {call.label} while the code was handling an error, so the rest of "
                 "that `except` or `finally` block was skipped. If the block is a cleanup, finish it by hand"
             )
-        elif may_undo and has_begun and call.step and _is_own_effect(call):
-            self._interrupted_effect = call.label
+        elif has_begun and call.step and replay.is_effect(call):
+            self.interrupted_effects.add(call.label)
 
     def warn_of_interruption(self, scope: Scope) -> None:
         """Call this if the run ends as cancelled."""
         if self._interruption:
             scope.run.replay.notes.warn(self._interruption)
-        elif self._interrupted_effect:  # Most such effects are no cleanup, so the run itself gets no warning.
+        if self.interrupted_effects:  # Most such effects are no cleanup, so the run itself gets no warning.
             logger.warning(
                 "the cancel of a run of agent %s has interrupted %s, so check whether that has taken effect. If it is "
                 "a cleanup in a `finally` block, finish the block by hand",
                 scope.run.agent[1],
-                self._interrupted_effect,
+                " and ".join(sorted(self.interrupted_effects)),
             )
 
     async def warn_of_left_tasks(self, scope: Scope) -> None:
         """Call this if the run fails, once its last attempts have ended."""
-        if self._left_effect():
+        if await self._left_effect(scope.run.replay):
             await scope.order.wait(math.inf)  # A task may be about to return the result of such an attempt.
-        if effect := self._left_effect():
+        if effect := await self._left_effect(scope.run.replay):
             scope.run.replay.notes.warn(
                 f"workflow {scope.run.workflow} has failed while a task that had called {effect} was unfinished, so "
                 "any cleanup of that task hasn't run. A retry continues the task. To let it clean up at once, use "
@@ -83,14 +92,19 @@ class SkippedCleanups:
                 LEFT_TASKS_KEY,
             )
 
-    def _left_effect(self) -> str:
-        return next((label for lane, label in self._with_effects.items() if lane.ended == math.inf), "")
+    async def _left_effect(self, replay: Replay) -> str:
+        """Return the name of an effect of an unfinished task or thread, or ""."""
+        if effect := next((label for lane, label in self._with_effects.items() if lane.ended == math.inf), ""):
+            return effect
+        left = [lane for lane in self._replayed if any(each.ended == math.inf for each in self._lanes_around(lane))]
+        inner = await replay.stored.made_in([name for lane in left for name in self._replayed[lane]])
+        return next((each.label for each in inner if each.origin.effect or replay.reads_key(each.label)), "")
 
-
-def _is_own_effect(call: Call) -> bool:
-    """Return whether a call is an effect that the workflow makes itself, outside steps and frameworks' agents."""
-    scope = call.caller.scope
-    return scope.run.replay.is_effect(call) and not (scope.inside or FRAMEWORK_LOOPS.get())
+    def _lanes_around(self, lane: Lane | None) -> Iterator[Lane]:
+        """Yield a lane and those that have started it, as far as they belong to this execution."""
+        while lane and lane is not self._outer_lane:
+            yield lane
+            lane = lane.start.lane if lane.start else None
 
 
 def _handles_error(call: Call) -> bool:

@@ -276,7 +276,8 @@ class WorkflowStore:
         if cleanup:
             logger.warning(
                 "run %s of agent %s called %s after the error that ended it. If that undid earlier steps, a retry "
-                "still counts them as done. To try a saga again, start a new run. End a saga with GiveUp",
+                "still counts them as done, so start a new run instead, and end such a saga with GiveUp. If it only "
+                "belongs to a later item of a batch, the retry is right",
                 run_id,
                 agent,
                 cleanup,

@@ -466,3 +466,21 @@ def test_a_strict_run_refuses_equal_effects_only_on_parallel_threads(client):
     with pytest.raises(tallystick.Invalid, match="could swap their results"):
         client.agent("at-once").run(charging_twice, is_parallel=True)
     assert effects.count("charged") == 1
+
+
+@tallystick.step
+def send_mail(*, effect_key):
+    effects.append("sent")
+
+
+@tallystick.workflow
+def fails_after_an_effect(agent):
+    send_mail()
+    raise ValueError("no answer")
+
+
+def test_the_thread_of_a_failed_workflow_is_no_unfinished_task(client):
+    with client.worker(fails_after_an_effect):
+        run = client.agent("failed/blocking").start(fails_after_an_effect)
+        until_sync(lambda: run.status() == "failed")
+    assert (effects, run.info().warnings) == (["sent"], ())

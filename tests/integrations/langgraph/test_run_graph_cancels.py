@@ -1,5 +1,7 @@
 """What the run and the next turn learn about a turn of a graph that was cancelled."""
 
+import asyncio
+
 import pytest
 from langgraph.types import interrupt
 
@@ -49,6 +51,26 @@ def test_a_cancel_says_what_may_have_happened(text, inner_text, warning, result)
 
     deploy(graph := bot(pay))
     simulate(scenario)
+
+
+@pytest.mark.parametrize("takes_key", [True, False])
+def test_the_worker_logs_a_tool_that_had_taken_its_key(caplog, takes_key):
+    async def pay(amount: int) -> str:
+        """Pay slowly."""
+        assert not takes_key or tallystick.current_run().effect_key
+        await asyncio.sleep(100)
+        return "paid"
+
+    async def scenario(cluster, client):
+        async with client.worker(chat):
+            run = await client.agent("ann").start(chat, "fail")
+            await cluster.sleep(10)
+            await run.cancel()
+            await has_status(run, "cancelled")
+
+    deploy(bot(pay))
+    simulate(scenario)
+    assert ("has interrupted tool/pay, so check" in caplog.text) == takes_key
 
 
 def test_a_cleanup_around_an_interrupt_runs_after_the_answer():

@@ -768,3 +768,15 @@ async def test_a_hold_says_that_the_output_keeps_the_text_of_a_replaced_step(clu
         await run.resolve("keep")
         assert await run.result() == "old"
     assert [each.value async for each in run.output() if each.kind != "end"] == ["old", "new"]
+
+
+@pytest.mark.parametrize(("was_inside", "where"), [(True, "outside"), (False, "inside")])
+@simulated()
+async def test_a_hold_says_that_an_effect_has_moved(cluster, client, was_inside, where):
+    @tallystick.step
+    async def wrapper():
+        await pay(7, "same")
+
+    run = await before_deploy(client, lambda _: wrapper() if was_inside == (code.prompt == "old") else pay(7, "same"))
+    async with client.worker(deployed, strict=True):
+        assert f"pay {where} a step" in (await is_held(run)).detail

@@ -30,6 +30,11 @@ async def pay_back(*, effect_key):
     await refund.__wrapped__()
 
 
+@tallystick.step
+async def undo():
+    await pay_back()
+
+
 async def wait_for(wait):
     happened.append("refund")
     await wait
@@ -38,6 +43,7 @@ async def wait_for(wait):
 CLEANUPS = {
     "step": lambda _: refund(),
     "effect": lambda _: pay_back(),
+    "nested effect": lambda _: undo(),
     "gather": lambda _: asyncio.gather(refund()),
     "sleep": lambda agent: wait_for(agent.sleep(300)),
     "question": lambda agent: wait_for(agent.ask("Refund?")),
@@ -73,11 +79,11 @@ async def test_a_run_warns_if_its_cancel_interrupts_the_cleanup_of_an_error(clus
     assert ["while the code was handling an error" in each for each in warnings] == [True]
 
 
-@pytest.mark.parametrize("cleanup", ["effect", "sleep"])
+@pytest.mark.parametrize("cleanup", ["effect", "nested effect", "sleep"])
 @simulated()
 async def test_without_an_error_the_worker_logs_an_interrupted_effect(cluster, client, caplog, cleanup):
     assert not await warnings_after_cancel(client, cleanup, fails=False)
-    assert caplog.text.count("pay_back, so check whether") == (cleanup == "effect")
+    assert caplog.text.count("pay_back, so check whether") == ("effect" in cleanup)
 
 
 @tallystick.step(attempts=1)
@@ -195,3 +201,32 @@ async def test_a_plain_run_warns_of_the_call_that_such_a_task_can_no_longer_make
         await client.agent("a").run(plain)
     await asyncio.wait(tasks)
     assert (happened, "book after its run had ended" in caplog.text) == (["booked", "refund"], True)
+
+
+@tallystick.step
+async def arrange(has_effect):
+    await (book("booked") if has_effect else note("looked"))
+
+
+@tallystick.workflow(strict=True)
+async def arranges(agent, has_effect, is_replayed):
+    async def hotel():
+        await arrange(has_effect)
+        await agent.receive()
+
+    async def van():
+        await (agent.sleep(300) if is_replayed else asyncio.sleep(1))
+        await fetch("early")
+
+    await asyncio.gather(hotel(), van())
+
+
+@pytest.mark.parametrize("is_replayed", [False, True])
+@pytest.mark.parametrize("has_effect", [True, False])
+@simulated()
+async def test_the_effect_of_an_unfinished_task_may_be_inside_a_step(cluster, client, has_effect, is_replayed):
+    async with client.worker(arranges):
+        run = await client.agent("a").start(arranges, has_effect, is_replayed)
+        await cluster.sleep(300)
+        await has_status(run, "failed")
+    assert ["book was unfinished" in each for each in (await run.info()).warnings] == [True] * has_effect

@@ -479,4 +479,8 @@ def _difference(call: Call, stored: StoredCall) -> tuple[str, str]:
         return " for an agent or graph that is run with another key than before", _IF_REORDERED
     if call.identified_by or call_parts(stored.name)[1] == call.digest:
         return " at another place than it did before", ""
+    if stored.origin.effect and bool(stored.origin.outer) != bool(call.caller.scope.inside):
+        return f" {'outside' if stored.origin.outer else 'inside'} a step, which it didn't do before", ""
+    if stored.origin.outer and stored.origin.scope_id != call.caller.scope.id:
+        return " with other arguments than it did before, or within a changed step", ""
     return " with other arguments than it did before", ""
