@@ -3925,10 +3925,10 @@ class SyncRunHandle(Generic[ResultT]):
         outlast its function, it keeps its worker for up to ten minutes, and then ends with a warning. Their errors
         become warnings. Use `asyncio.TaskGroup` if a cleanup may take longer, or must be able to fail the run.
 
-        The cancel can also arrive within a `finally` block, and then skips the rest of it. The run gets a warning if
-        the code was handling an error. Otherwise the worker logs one if the interrupted step has an `effect_key`, so
-        give your cleanup steps one. To finish such a block in any case, catch the cancel around it and call its steps
-        again. Those calls get new keys, so they must be safe to repeat.
+        The cancel can also arrive within a `finally` block, and then skips the rest of it. The worker logs a warning
+        if the code was handling an error, or if the interrupted step has an `effect_key`, so give your cleanup steps
+        one. To finish such a block in any case, catch the cancel around it and call its steps again. Those calls get
+        new keys, so they must be safe to repeat.
 
         After a deploy, the cancel may arrive at a wait that the new code has added. So put no wait between a setup and
         the `try` block that cleans up after it.

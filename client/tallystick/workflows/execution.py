@@ -413,7 +413,7 @@ class Execution:
                     with self.suspension.reaching_store():
                         await self._replay.divergence.warn_of_unasked(scope, is_cancelled=True)
                 if not self._cancelled_replay.has_warned_of_error:
-                    self.control.skipped_cleanups.warn_of_interruption(scope)
+                    self.control.skipped_cleanups.log_interruptions(self.agent[1], self.id)
                 return workflow_pb2.RUN_STATUS_CANCELLED, None
             return workflow_pb2.RUN_STATUS_FAILED, await self._failure(scope, error)
 

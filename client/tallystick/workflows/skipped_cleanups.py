@@ -34,7 +34,7 @@ class SkippedCleanups:
     """
 
     def __init__(self) -> None:
-        self._interruption = ""
+        self._in_handler = ""
         self.interrupted_effects: Final[set[str]] = set()
         self._outer_lane = LANE.get()
         self._with_effects: dict[Lane, str] = {}
@@ -61,22 +61,25 @@ class SkippedCleanups:
                     "agent.now(). Any other call is meant to be left out"
                 )
         elif _handles_error(call) and (may_undo or not FRAMEWORK_LOOPS.get()):
-            self._interruption = (
-                f"the run's cancel has interrupted {call.label} while the code was handling an error, so the rest of "
-                "that `except` or `finally` block was skipped. If the block is a cleanup, finish it by hand"
-            )
+            self._in_handler = call.label
         elif has_begun and call.step and replay.is_effect(call):
             self.interrupted_effects.add(call.label)
 
-    def warn_of_interruption(self, scope: Scope) -> None:
-        """Call this if the run ends as cancelled."""
-        if self._interruption:
-            scope.run.replay.notes.warn(self._interruption)
-        if self.interrupted_effects:  # Most such effects are no cleanup, so the run itself gets no warning.
+    def log_interruptions(self, agent: str, run_id: str) -> None:
+        """Call this if the run ends as cancelled. Most such calls are no cleanup, so the run itself gets no warning."""
+        start = f"the cancel of run {run_id} of agent {agent} has interrupted"
+        if self._in_handler:
             logger.warning(
-                "the cancel of a run of agent %s has interrupted %s, so check whether that has taken effect. If it is "
-                "a cleanup in a `finally` block, finish the block by hand",
-                scope.run.agent[1],
+                "%s %s while the code was handling an error, so the rest of that `except` or `finally` block was "
+                "skipped. If the block is a cleanup, finish it by hand",
+                start,
+                self._in_handler,
+            )
+        if self.interrupted_effects:
+            logger.warning(
+                "%s %s, so check whether that has taken effect. If it is a cleanup in a `finally` block, finish the "
+                "block by hand",
+                start,
                 " and ".join(sorted(self.interrupted_effects)),
             )
 

@@ -74,12 +74,6 @@ async def has_cleaned_up(run):
     assert (happened, len(bank), (await run.info()).warnings) == (["released old"], 1, ())
 
 
-async def has_left_a_handler(run):
-    """It has the warning that it would have got without a deploy, and none about its replay."""
-    await has_status(run, "cancelled")
-    assert ["while the code was handling an error" in each for each in (await run.info()).warnings] == [True]
-
-
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("body", "holds"), [(new_prompt, 1), (new_payment, 1), (beside_a_wait, 1), (two_changes, 2)])
 @simulated()
@@ -345,8 +339,7 @@ async def test_unchanged_code_gets_its_cancel_in_the_wait_of_a_handler(cluster, 
 
     run = await cancelled_after_deploy(client, after_the_payment(lambda _: think("same"), wait))
     async with client.worker(deployed, strict=True):
-        await has_left_a_handler(run)
-    assert (happened, len(bank)) == (["released old"], 1)
+        await has_cleaned_up(run)
 
 
 @tallystick.step
@@ -423,7 +416,8 @@ async def test_a_fallback_that_has_waited_for_its_permit_is_not_a_new_call(clust
         await cluster.sleep(5)
     await run.cancel()
     async with client.worker(deployed, strict=True):
-        await has_left_a_handler(run)
+        await has_status(run, "cancelled")
+    assert not (await run.info()).warnings
 
 
 def sleep(agent):

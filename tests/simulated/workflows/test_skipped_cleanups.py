@@ -60,7 +60,7 @@ async def saga(agent, cleanup, fails):
         await note("released")
 
 
-async def warnings_after_cancel(client, cleanup, *, fails):
+async def cancel_in_cleanup(client, cleanup, *, fails):
     async with client.worker(saga):
         run = await client.agent("a").start(saga, cleanup, fails)
         await has_happened("refund")
@@ -69,20 +69,19 @@ async def warnings_after_cancel(client, cleanup, *, fails):
         await run.cancel()
         await has_status(run, "cancelled")
     assert "released" not in happened
-    return (await run.info()).warnings
 
 
 @pytest.mark.parametrize("cleanup", CLEANUPS)
 @simulated()
-async def test_a_run_warns_if_its_cancel_interrupts_the_cleanup_of_an_error(cluster, client, cleanup):
-    warnings = await warnings_after_cancel(client, cleanup, fails=True)
-    assert ["while the code was handling an error" in each for each in warnings] == [True]
+async def test_the_worker_logs_a_cancel_in_the_cleanup_of_an_error(cluster, client, caplog, cleanup):
+    await cancel_in_cleanup(client, cleanup, fails=True)
+    assert caplog.text.count("while the code was handling an error") == 1
 
 
 @pytest.mark.parametrize("cleanup", ["effect", "nested effect", "sleep"])
 @simulated()
 async def test_without_an_error_the_worker_logs_an_interrupted_effect(cluster, client, caplog, cleanup):
-    assert not await warnings_after_cancel(client, cleanup, fails=False)
+    await cancel_in_cleanup(client, cleanup, fails=False)
     assert caplog.text.count("pay_back, so check whether") == ("effect" in cleanup)
 
 
