@@ -198,9 +198,12 @@ class Notes:
 
     async def write(self) -> None:
         """Store the notes that were added. A run calls this before it does anything that may depend on them."""
-        if self._unwritten:
+        # Later notes are left to those who add them, so that a failure returns as soon as its own note is stored.
+        if due := list(self._unwritten):
             async with self._writing:
-                for note in list(self._unwritten):
+                if not all(note.was_sent or note in self._unwritten for note in due):
+                    due = list(self._unwritten)  # A later note may have replaced one of them.
+                for note in due:
                     await self._write(note)
 
     async def forget(self, notes: Iterable[Note]) -> None:

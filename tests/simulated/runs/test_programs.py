@@ -60,6 +60,11 @@ def test_a_handler_raises_its_own_error_once_for_a_failed_cleanup_and_once_for_t
 
 
 @pytest.mark.slow
+def test_a_later_result_does_not_overtake_a_failure_while_another_task_writes_notes():
+    passes(311934895, ["sometimes"])
+
+
+@pytest.mark.slow
 def test_a_program_that_fails_is_shrunk():
     with GUARDS[0].removed():
         failures = ((seed, run_seed(seed, program=block("state", "plain", "ask"))) for seed in range(20))
