@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 from functools import cached_property
+from queue import Queue
 
 import pytest
 from pydantic import BaseModel, PrivateAttr
@@ -16,6 +17,11 @@ class Cart:
         self.items = []
 
 
+class Basket:
+    def __init__(self):
+        self._items = []
+
+
 class Profile(BaseModel):
     name: str | None = None
     _cache: dict = PrivateAttr(default_factory=dict)
@@ -25,6 +31,8 @@ class Profile(BaseModel):
 class Dependencies:
     cart: Cart = field(default_factory=Cart)
     profile: Profile = field(default_factory=Profile)
+    basket: Basket = field(default_factory=Basket)
+    pool: Queue = field(default_factory=Queue)
     client: object = None
 
     @cached_property
@@ -38,6 +46,8 @@ class Dependencies:
         (Cart, lambda it: it.items.append(1), True, True),
         (Dependencies, lambda it: setattr(it.profile, "name", "Ann"), True, True),
         (Dependencies, lambda it: it.cart.items.append(1), False, True),
+        (Dependencies, lambda it: it.basket._items.append(1), False, True),
+        (Dependencies, lambda it: setattr(it.pool, "_uses", 1), False, False),
         (Dependencies, lambda it: it.profile._cache.update(a=1), False, True),
         (Dependencies, lambda it: setattr(it, "client", object()), False, False),
         (Dependencies, lambda it: it.settings, False, False),

@@ -5,6 +5,9 @@ They may contain secrets and connections, so only digests of them are stored, an
 
 from __future__ import annotations
 
+import site
+import sys
+import sysconfig
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -37,6 +40,7 @@ _WARNING: Final = (
     "gone after an approval or a restart. Return the data, or write it to the state"
 )
 _OUTLINED_VALUES: Final = 2000
+_LIBRARIES: Final = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
 _SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)
 
 
@@ -45,7 +49,8 @@ class Snapshot(NamedTuple):
 
     Attributes:
         data: covers the public attributes of the context, and of the dataclasses and models in it.
-        whole: also covers their private ones, and the public ones of other objects. These are often caches or clients.
+        whole: also covers their private ones, and those of other objects, which are often caches or clients. Of an
+            installed library's objects, it covers only the public ones.
     """
 
     data: str
@@ -137,7 +142,7 @@ def _digest(context: object, *, is_whole: bool) -> str:
         elif _is_record(value) or value is context:
             parts = _attributes(value, with_private=is_whole)
         elif is_object := objects_left > 0:
-            parts = _attributes(value, with_private=False)
+            parts = _attributes(value, with_private=not _is_of_library(type(value).__module__))
         inner = islice(parts, _OUTLINED_VALUES - len(values))
         values += [(f"{path}/{name}", each, objects_left - is_object) for name, each in inner]
     return digest_of(repr(found))
@@ -151,6 +156,11 @@ def _attributes(value: object, *, with_private: bool) -> Iterator[tuple[str, obj
     for name in (*own, *slots, *private):
         if (with_private or not name.startswith("_")) and not isinstance(getattr(kind, name, None), cached_property):
             yield name, own[name] if name in own else getattr(value, name, None)
+
+
+def _is_of_library(module: str) -> bool:
+    path = getattr(sys.modules.get(module), "__file__", None)
+    return path.startswith(_LIBRARIES) if path else module != "__main__"
 
 
 def _is_record(value: object) -> bool:
