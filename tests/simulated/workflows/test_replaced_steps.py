@@ -255,6 +255,25 @@ async def reports_what_it_has_sent(agent):
     return draft
 
 
+@tallystick.workflow(strict=True)
+async def reports_what_it_has_handed_in(agent):
+    draft = await write(prompt())
+    await agent.edit_context("plan", lambda plan: plan.list("drafts").append(draft), key="draft")
+    await agent.receive()
+    return draft
+
+
+@pytest.mark.parametrize(("changed", "differs"), [("new prompt", True), ("old and longer prompt", False)])
+@simulated(contexts=True)
+async def test_a_run_warns_if_its_result_may_contradict_a_keyed_edit(cluster, client, changed, differs):
+    async with client.worker(reports_what_it_has_handed_in):
+        run = await waiting(client, reports_what_it_has_handed_in)
+        happened.append(changed)
+        await client.agent("a").send("now")
+        assert (await run.result(timeout_s=60) != "old") == differs
+    assert ["Check that they agree" in each for each in (await run.info()).warnings] == [True] * differs
+
+
 @pytest.mark.parametrize("changed", ["new prompt", "old and longer prompt"])
 @simulated()
 async def test_a_run_warns_if_its_result_may_contradict_an_effect(cluster, client, changed):
