@@ -2510,7 +2510,8 @@ class SyncAgent:
     ) -> ScheduleInfo:
         """Start a run of a workflow for this agent at regular times. Setting a name again replaces its schedule.
 
-        Times that were missed start one run together, and none is added while the last one has not ended.
+        Times that were missed start one run together, and none is added while the last one has not ended. If you
+        change `cron` or `timezone` before a missed time has got its run, that time is dropped with a warning.
 
         Example:
             agent.schedule("morning", summarize, "inbox", cron="0 7 * * MON-FRI", timezone="Europe/Berlin")

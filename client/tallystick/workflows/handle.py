@@ -493,7 +493,14 @@ async def schedule(
         request.key = store.calls.runtime.new_key()
         if trace := store.calls.trace_of_start():
             request.trace = store.values.text(trace)
-        return (await store.write(lambda stub: stub.SetSchedule, request)).schedule.SerializeToString()
+        overdue = await store.overdue_schedule(ref.agent, name)
+        info = (await store.write(lambda stub: stub.SetSchedule, request)).schedule
+        if overdue and (overdue.cron, overdue.timezone) != (info.cron, info.timezone):
+            warn_once(
+                f"schedule {name!r} of agent {ref.agent} has got other times while it was overdue, so the run that "
+                f"was due at {overdue.due.isoformat()} may not have been started. If you need it, start it yourself"
+            )
+        return info.SerializeToString()
 
     stored = await recorded(
         "agent.schedule",

@@ -247,6 +247,13 @@ class WorkflowStore:
             started, known.replayed = known, True
         if started.has_later_writes:
             logger.warning(_RETRIED_BY_RUN, started.run.id, started.run.agent)
+        elif request.continues and started.run.retries and not started.replayed:
+            logger.warning(
+                "agent.run is retrying the failed run %s of agent %s with its stored results. If each call must do new "
+                "work, as a nightly job does, pass a date or an id as one of the workflow's arguments",
+                started.run.id,
+                started.run.agent,
+            )
         if started.replayed and request.if_busy == workflow_pb2.IF_BUSY_REPLACE and started.run.cancel:
             hint = "run %s of agent %s was cancelled or replaced, so a start with its id does nothing. Use another id"
             logger.warning(hint, started.run.id, started.run.agent)
@@ -461,6 +468,17 @@ class WorkflowStore:
             await self.send(ref, without_shape(message), key)
             if error.reason is Reason.TOO_LARGE:
                 logger.warning("a message to agent %s is so large that its objects were sent as plain JSON", ref.agent)
+
+    async def overdue_schedule(self, agent: str, name: str) -> ScheduleInfo | None:
+        """Return a schedule if it has missed a time and the caller may read it."""
+        with suppress(Denied):
+            async with aclosing(self.schedules(agent)) as schedules:
+                async for each in schedules:
+                    if each.agent != agent:  # Longer names come after its own.
+                        break
+                    if each.name == name and each.due.timestamp() * 1000 <= self.calls.runtime.unix_ms():
+                        return each
+        return None
 
     async def schedules(self, prefix: str) -> AsyncGenerator[ScheduleInfo, None]:
         check_text(prefix=prefix)

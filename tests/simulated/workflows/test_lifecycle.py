@@ -201,6 +201,17 @@ async def test_agent_run_warns_if_it_retries_after_later_writes(cluster, client,
     assert "has been written to since" in caplog.text and "equal calls" not in caplog.text
 
 
+@pytest.mark.slow
+@simulated()
+async def test_agent_run_says_when_it_retries_a_failed_run(cluster, client, caplog):
+    with pytest.raises(ConnectionError):
+        await client.agent("ann").run(broken_tree, 0)
+    happened.append("repaired")
+    for _ in range(2):
+        await client.agent("ann").run(broken_tree, 0)
+    assert caplog.text.count("agent.run is retrying the failed run") == 1
+
+
 @tallystick.workflow
 async def back_to_first_price(agent):
     first = await agent.read(seq=1)

@@ -9,6 +9,7 @@ import pytest
 
 import tallystick
 from tallystick import Invalid
+from tallystick.runs.pitfalls import warn_once
 from tallystick_node.services.cron import next_time_unix_ms
 from tests.simulated.workflows.harness import happened, simulated
 
@@ -48,6 +49,19 @@ async def test_missed_times_fire_once_also_if_the_schedule_is_set_again(cluster,
     async with client.worker(tick):
         await asyncio.sleep(5)
     assert len(happened) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("hours", "cron", "warns"), [(25, "0 3 * * *", False), (25, "30 3 * * *", True), (0, "30 3 * * *", False)]
+)
+@simulated()
+async def test_other_times_drop_a_missed_one_with_a_warning(cluster, client, caplog, hours, cron, warns):
+    warn_once.cache_clear()
+    await client.agent("a").schedule("nightly", tick, "x", cron="0 3 * * *")
+    await asyncio.sleep(hours * 3600)
+    await client.agent("a").schedule("nightly", tick, "x", cron=cron)
+    assert ("while it was overdue" in caplog.text) == warns
 
 
 @pytest.mark.slow
