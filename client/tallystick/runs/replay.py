@@ -301,7 +301,7 @@ class Replay:
                 if control:
                     control.call_is_identified(call)
                 await self._look_up(call)
-                if call.given and call.has_outcome:  # If its checks read this, later results could overtake it.
+                if call.given and call.has_outcome:  # A later read would let other results overtake this one.
                     await self.divergence.mix_ups.with_arguments(call)
             if self.divergence.lost_tasks:
                 self.divergence.lost_tasks.check(call)

@@ -157,7 +157,7 @@ class Run:
                 "may after a deadline, so that call wasn't made. If it is a cleanup, make it by hand, and move it into "
                 "the workflow"
             )
-        elif self.has_ended and not self.workflow:  # Nor does `gather`, once it has raised the error of another task.
+        elif self.has_ended and not self.workflow:  # `gather` leaves its other tasks running after an error.
             pitfalls.warn_once(
                 f"a task or thread has called {step.label} after its run had ended, so that call wasn't made. If it is "
                 "a cleanup, continue the run or make it by hand. asyncio.TaskGroup lets all its tasks clean up first"

@@ -292,7 +292,7 @@ class OutdatedDecisions:
             self._notes.warn(f"a {what} has ended {SKIPS_ANSWER}. Check whether the run has ignored a no")
         self._warn_of_replaced_answer()
         effects = await self._used_effects(root) if has_result and self._has_changes(root) else []
-        # A turn has its own check of its input, and other writes than edits are found only by equal arguments.
+        # A turn has its own check of its input, and any write but an edit is found only by equal arguments.
         if steps := [each for each in effects if is_of_program(root, each.label) or each.label == EDIT_CONTEXT]:
             self._warn_of_used(steps[0])
         elif self._has_changes(root):  # Its key finds an edit whatever the values, and a team may have worked on it.
