@@ -28,6 +28,7 @@ from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolse
 from pydantic_ai.usage import RequestUsage
 
 import tallystick
+from tallystick.integrations._loops import agent_context
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.approved_defaults import ApprovedDefaults
@@ -397,6 +398,26 @@ def test_a_tool_that_changes_the_dependencies_gets_a_warning(caplog):
 
     execute(body)
     assert "changed during the tool 'log_in'" in caplog.text
+
+
+class Basket:
+    def __init__(self):
+        self._items = []
+
+    def add(self, item):
+        self._items.append(item)
+
+
+def test_a_program_that_is_installed_gets_that_warning_for_its_private_fields(monkeypatch):
+    async def buy(ctx: RunContext) -> None:
+        ctx.deps["basket"].add("tea")
+
+    async def body(_):
+        await caller_of(buy).run("go", deps={"basket": Basket()})
+
+    monkeypatch.setattr(agent_context, "_LIBRARIES", (__file__,))
+    execute(body)
+    assert any("changed during the tool 'buy'" in each for each in PROGRAM["warnings"])
 
 
 def test_an_output_function_needs_a_step_for_its_effect(caplog):

@@ -49,27 +49,29 @@ class Snapshot(NamedTuple):
 
     Attributes:
         data: covers the public attributes of the context, and of the dataclasses and models in it.
-        whole: also covers their private ones, and those of other objects, which are often caches or clients. Of an
-            installed library's objects, it covers only the public ones.
+        whole: also covers their private ones, and those of other objects, which are often caches or clients. Of a
+            library's objects, it covers only the public ones. The workflow's own package counts as no library, even
+            if it is installed.
     """
 
     data: str
     whole: str
 
 
-def snapshot(context: object) -> Snapshot:
-    """Return the digests of a context as it is now."""
+def snapshot(context: object, scope: Scope | None = None) -> Snapshot:
+    """Return the digests of a context as it is now, for the code in a scope."""
     if context is None:
         return Snapshot("", "")
+    package = execution.package if scope and (execution := execution_of(scope)) else ""
     try:
-        return Snapshot(_digest(context, is_whole=False), _digest(context, is_whole=True))
+        return Snapshot(_digest(context, package, is_whole=False), _digest(context, package, is_whole=True))
     except Exception:  # noqa: BLE001 - another thread is changing it, or a proxy in it refuses to be read
         return Snapshot("", "")
 
 
-def find_change(during: str, context: object, before: Snapshot) -> dict[str, JSON]:
+def find_change(scope: Scope, during: str, context: object, before: Snapshot) -> dict[str, JSON]:
     """If the context has changed during a tool or a task, log a warning, and return what `check_skipped` needs."""
-    if (after := snapshot(context)) == before:
+    if (after := snapshot(context, scope)) == before:
         return {}
     warn_once(_WARNING.format(during))
     return {_CHANGED_CONTEXT: {"during": during, "before": before.data, "after": [*after]}}
@@ -79,7 +81,8 @@ def check_skipped(context: object, stored: Mapping[str, Any]) -> None:
     """Give the run a warning if a replay has skipped a tool or a task whose change to the context is missing now."""
     if not isinstance(change := stored.get(_CHANGED_CONTEXT), dict):
         return
-    run, now, after = cast("Scope", CURRENT.get()).run, snapshot(context), Snapshot(*change["after"])
+    scope = cast("Scope", CURRENT.get())
+    run, now, after = scope.run, snapshot(context, scope), Snapshot(*change["after"])
     if now != after:
         run.warn(_WARNING.format(change["during"]))
     if now.data == change["before"] != after.data and after.data:  # With other content, other code may share it.
@@ -126,7 +129,7 @@ def outline(context: object) -> list[str]:
     return found
 
 
-def _digest(context: object, *, is_whole: bool) -> str:
+def _digest(context: object, own_package: str, *, is_whole: bool) -> str:
     """Unlike `outline`, leave out None and the objects that aren't entered, so that a lazy client is no change."""
     values: list[tuple[str, object, int]] = [("", context, int(is_whole))]
     found: list[object] = []
@@ -142,7 +145,7 @@ def _digest(context: object, *, is_whole: bool) -> str:
         elif _is_record(value) or value is context:
             parts = _attributes(value, with_private=is_whole)
         elif is_object := objects_left > 0:
-            parts = _attributes(value, with_private=not _is_of_library(type(value).__module__))
+            parts = _attributes(value, with_private=not _is_of_library(type(value).__module__, own_package))
         inner = islice(parts, _OUTLINED_VALUES - len(values))
         values += [(f"{path}/{name}", each, objects_left - is_object) for name, each in inner]
     return digest_of(repr(found))
@@ -158,7 +161,9 @@ def _attributes(value: object, *, with_private: bool) -> Iterator[tuple[str, obj
             yield name, own[name] if name in own else getattr(value, name, None)
 
 
-def _is_of_library(module: str) -> bool:
+def _is_of_library(module: str, own_package: str) -> bool:
+    if module.partition(".")[0] == own_package:
+        return False
     path = getattr(sys.modules.get(module), "__file__", None)
     return path.startswith(_LIBRARIES) if path else module != "__main__"
 

@@ -36,11 +36,11 @@ def checked_tool(name: str, context: object, timeout_s: float | None) -> Iterato
 
     The caller stores the yielded dict with the tool's result, for `check_skipped`.
     """
-    scope, before, found = cast("Scope", CURRENT.get()), snapshot(context), dict[str, JSON]()
-    began_s = scope.run.loop.time()
+    scope, found = cast("Scope", CURRENT.get()), dict[str, JSON]()
+    before, began_s = snapshot(context, scope), scope.run.loop.time()
     scope.clock = watch = _PermitWatch(scope.clock)
     yield found
-    found |= find_change(f"the tool {name!r}", context, before)
+    found |= find_change(scope, f"the tool {name!r}", context, before)
     is_late = timeout_s is not None and scope.run.loop.time() >= began_s + timeout_s
     if is_late and ((asks := has_open_question(scope)) or watch.has_waited):
         when = "before its question was answered" if asks else "and has counted its wait for a permit of a limit"

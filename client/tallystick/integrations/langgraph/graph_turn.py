@@ -279,7 +279,7 @@ class _Turn:
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
         if graph.cache is None:
             self._graph.cache_policy = CachePolicy(key_func=check_task_call)
-        self._context_at_start = snapshot(context)
+        self._context_at_start = snapshot(context, scope)
         self._stored_tasks: set[str] = set()
         self._tasks: GraphTasks | None = None
         self._checkpoints = 0
@@ -729,7 +729,7 @@ class _Turn:
 
     def _note_context(self) -> None:
         """Note a change of the context before a task's result is stored, since a replay skips that task."""
-        run, change = self._scope.run, find_change("a graph's task", self._context, self._context_at_start)
+        run, change = self._scope.run, find_change(self._scope, "a graph's task", self._context, self._context_at_start)
         note = run.replay.notes.get(BEGUN, self._context_key)
         if change and not (note and change.items() <= note.value.items()):
             run.loop.call_soon_threadsafe(run.replay.notes.replace, BEGUN, self._context_key, change)
