@@ -294,7 +294,7 @@ class Runs:
             )
         CURRENT.set(self._scope)
         RUN_GUARD.set(self._scope.run.replay.guard)
-        LANE.set(self._threads_lane)
+        LANE.set(self._threads_lane)  # A new lane takes the current one as its parent.
         LANE.set(Lane(is_thread=True))
 
     @property

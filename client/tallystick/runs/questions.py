@@ -408,7 +408,7 @@ class Questions:
         raise NotFound(f"agent {agent!r} has no question with the id {question_id!r}", reason=Reason.QUESTION_NOT_FOUND)
 
     async def _store_and_wait(self, question: Question, timeout_s: float | None) -> JSON:
-        stored, is_answered = await self._store(question)
+        stored, is_answered = await self.store(question)
         if not is_answered:
             logger.warning("agent %s has a question; answer it with: %s", question.agent, self._command(stored))
         try:
@@ -418,17 +418,13 @@ class Questions:
             mark_final(error)
             raise error from None
 
-    async def store(self, question: Question) -> Question:
-        """Store a question, unless it is stored, and return the stored one.
+    async def store(self, question: Question) -> tuple[Question, bool]:
+        """Store a question, unless it is stored. Return the stored one, and whether it has an answer already.
 
         Raises:
             AlreadyExists: the agent asks another question with this id.
             Invalid: the question is too large, or the id is not valid.
         """
-        return (await self._store(question))[0]
-
-    async def _store(self, question: Question) -> tuple[Question, bool]:
-        """Also return whether it is answered already."""
         question = self._as_stored(question)
         size_bytes = len(encode(question.to_json()))
         if size_bytes > QUESTION_BYTES:

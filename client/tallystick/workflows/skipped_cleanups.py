@@ -27,15 +27,11 @@ LEFT_TASKS_KEY: Final = digest_of(["left tasks"])
 
 
 class SkippedCleanups:
-    """Follows the calls of one execution.
-
-    Attributes:
-        interrupted_effects: the names of the effects that were in progress at the run's cancel.
-    """
+    """Follows the calls of one execution."""
 
     def __init__(self) -> None:
         self._in_handler = ""
-        self.interrupted_effects: Final[set[str]] = set()
+        self._interrupted_effects: set[str] = set()
         self._outer_lane = LANE.get()
         self._with_effects: dict[Lane, str] = {}
         """For each task or thread, the last effect that it or one of its children has finished."""
@@ -63,7 +59,11 @@ class SkippedCleanups:
         elif _handles_error(call) and (may_undo or not FRAMEWORK_LOOPS.get()):
             self._in_handler = call.label
         elif has_begun and call.step and replay.is_effect(call):
-            self.interrupted_effects.add(call.label)
+            self.effect_is_interrupted(call.label)
+
+    def effect_is_interrupted(self, label: str) -> None:
+        """Record that an effect was in progress at the run's cancel."""
+        self._interrupted_effects.add(label)
 
     def log_interruptions(self, agent: str, run_id: str) -> None:
         """Call this if the run ends as cancelled. Most such calls are no cleanup, so the run itself gets no warning."""
@@ -75,12 +75,12 @@ class SkippedCleanups:
                 start,
                 self._in_handler,
             )
-        if self.interrupted_effects:
+        if self._interrupted_effects:
             logger.warning(
                 "%s %s, so check whether that has taken effect. If it is a cleanup in a `finally` block, finish the "
                 "block by hand",
                 start,
-                " and ".join(sorted(self.interrupted_effects)),
+                " and ".join(sorted(self._interrupted_effects)),
             )
 
     async def warn_of_left_tasks(self, scope: Scope) -> None:

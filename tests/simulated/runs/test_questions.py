@@ -67,6 +67,15 @@ def test_an_answer_to_a_listed_question_does_not_reach_a_later_one(later: str) -
     simulated(scenario)
 
 
+def test_the_command_to_answer_is_logged_only_while_an_answer_is_missing(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(client: Client) -> None:
+        await client.answer(await leave_open(client, "Paris?"), value=True)
+        assert await client.agent("a").ask("Paris?", id="q") is True
+
+    simulated(scenario)
+    assert caplog.text.count("has a question; answer it with") == 1
+
+
 def test_a_question_that_is_asked_just_before_the_write_is_not_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(client: Client) -> None:
         async def replace_and_append(*args: Any) -> object:

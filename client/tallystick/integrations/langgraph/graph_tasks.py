@@ -591,7 +591,7 @@ class GraphTasks(BaseCallbackHandler):
             if is_cancel:
                 self.settling.cancel_subgraphs(part)
                 if scope.has_read_key and self._execution.cancellation.is_delivered:
-                    self._execution.control.skipped_cleanups.interrupted_effects.add(part.label)
+                    self._execution.control.skipped_cleanups.effect_is_interrupted(part.label)
                 self._execution.waits.cuts.end_waits(scope, is_cut=True)
                 if part.label.startswith("tool/") and not part.runner:
                     keep_worker(self._root.scope)

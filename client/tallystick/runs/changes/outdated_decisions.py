@@ -291,14 +291,17 @@ class OutdatedDecisions:
             what = "retry" if self._replay.retries else "replay"
             self._notes.warn(f"a {what} has ended {SKIPS_ANSWER}. Check whether the run has ignored a no")
         self._warn_of_replaced_answer()
-        effects = await self._used_effects(root) if has_result and self._has_changes(root) else []
+        if self._has_changes(root) and (effects := await self._contradicted_at_end(root, has_result=has_result)):
+            self._warn_of_used(effects[0])
+
+    async def _contradicted_at_end(self, root: Scope, *, has_result: bool) -> list[StoredCall]:
+        """Return the stored effects that the run's end may contradict."""
+        used = await self._used_effects(root) if has_result else []
         # A turn has its own check of its input, and any write but an edit is found only by equal arguments.
-        if steps := [each for each in effects if is_of_program(root, each.label) or each.label == EDIT_CONTEXT]:
-            self._warn_of_used(steps[0])
-        elif self._has_changes(root):  # Its key finds an edit whatever the values, and a team may have worked on it.
-            edits = [each for each in await self._delegated(root) if each.label == EDIT_CONTEXT]
-            if edits:
-                self._warn_of_used(edits[0])
+        if steps := [each for each in used if is_of_program(root, each.label) or each.label == EDIT_CONTEXT]:
+            return steps
+        # A team may have worked on an edit, so that counts without a result too.
+        return [each for each in await self._delegated(root) if each.label == EDIT_CONTEXT]
 
     def _warn_of_used(self, effect: StoredCall) -> None:
         self._warn(f"since this run's call of {effect.label}", "Check that they agree")
