@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import sys
+import threading
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -203,3 +204,35 @@ async def test_the_blocking_client_runs_steps_in_threads_and_asks(cluster: Clust
         assert await running == [number * number for number in range(8)]
         assert await person.agent("a").get_state() == {"total": 28}
     assert sorted(happened) == list(range(8))
+
+
+async def test_a_continued_run_warns_of_equal_steps_in_threads_that_have_joined_it(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    endpoints = [cluster.endpoint(node_id) for node_id in cluster.node_ids]
+    tickets, errors = [1, 2], [ConnectionError()]
+    both_have_joined = threading.Barrier(2, timeout=WAIT_S)
+
+    @tallystick.step
+    def draw_ticket() -> int:
+        return tickets.pop()
+
+    def draw(_number: int) -> int:
+        both_have_joined.wait()
+        return draw_ticket()
+
+    def work(agent: SyncAgent) -> list[int]:
+        with ThreadPoolExecutor(2, initializer=agent.use_run) as pool:
+            drawn = sorted(pool.map(draw, range(2)))
+        if errors:
+            raise errors.pop()
+        return drawn
+
+    def program() -> list[int]:
+        with tallystick.sync.connect(endpoints, namespace=cluster.namespace) as client:
+            return client.agent("lottery").run(work)
+
+    with pytest.raises(ConnectionError):
+        await asyncio.to_thread(program)
+    assert await asyncio.to_thread(program) == [1, 2]
+    assert "could swap their results" in caplog.text
