@@ -494,6 +494,8 @@ async def schedule(
         if trace := store.calls.trace_of_start():
             request.trace = store.values.text(trace)
         overdue = await store.overdue_schedule(ref.agent, name)
+        if overdue and overdue.cron.lower().split() == cron.lower().split():
+            request.cron = overdue.cron  # The nodes would take another spelling for other times.
         info = (await store.write(lambda stub: stub.SetSchedule, request)).schedule
         if overdue and (overdue.cron, overdue.timezone) != (info.cron, info.timezone):
             warn_once(

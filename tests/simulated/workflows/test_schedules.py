@@ -53,7 +53,8 @@ async def test_missed_times_fire_once_also_if_the_schedule_is_set_again(cluster,
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("hours", "cron", "warns"), [(25, "0 3 * * *", False), (25, "30 3 * * *", True), (0, "30 3 * * *", False)]
+    ("hours", "cron", "warns"),
+    [(25, "0 3 * * *", False), (25, " 0  3 * * *", False), (25, "30 3 * * *", True), (0, "30 3 * * *", False)],
 )
 @simulated()
 async def test_other_times_drop_a_missed_one_with_a_warning(cluster, client, caplog, hours, cron, warns):
