@@ -140,6 +140,9 @@ class Control(Protocol):
     def calling(self, scope: Scope) -> AbstractAsyncContextManager[None]:
         """Count work that doesn't take this path as a call, and refuse it if the run is suspended or held."""
 
+    async def wait_ahead_seq(self) -> int:
+        """Return the seq of the run's last wait if the code has yet to come back to it, or else 0."""
+
     def replays_cancel(self, label: str) -> bool:
         """Return whether a later execution takes the same way after a call of this kind was cancelled."""
 

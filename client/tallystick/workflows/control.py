@@ -158,6 +158,7 @@ class WorkflowControl:
         self.late_spending.admit(scope, call.label)
         if (self._cancellation.is_delivered or call.has_lost) and is_of_program(scope, call.label):
             clear_cancels()  # A library in this step, such as Pydantic AI, would raise the cancel again.
+        await self._output.withdraw_interrupted(call)
         self._output.begin_attempt(scope, int(call.found is not None))
         is_parallel = asyncio.current_task() is not self._code.main  # `Code` guards the function's own task.
         is_cleanup = self._cancellation.is_delivered or is_in_loser(scope)
@@ -251,6 +252,9 @@ class WorkflowControl:
             await self._suspension.check_not_held(scope)
             await self._suspension.check_not_over()
             yield
+
+    async def wait_ahead_seq(self) -> int:
+        return await self._cancellation.progress.wait_ahead_seq()
 
     def replays_cancel(self, label: str) -> bool:
         return self._cancellation.is_delivered or label in WAITS or label in self._cancellation.own_errors

@@ -473,6 +473,8 @@ class Execution:
         if status == workflow_pb2.RUN_STATUS_FAILED:
             with self.suspension.reaching_store():
                 await self.control.skipped_cleanups.warn_of_left_tasks(self._scope)
+        if status != workflow_pb2.RUN_STATUS_CANCELLED:
+            await self._step_output.warn_of_replaced(self._scope)
         await self.suspension.check_not_over()
         self.run.has_ended = True
         await self.cancellation.wait_for_threads(since_s=self._ended_s)  # The agent's next run must not overtake them.
@@ -522,6 +524,7 @@ class Execution:
         if not (self._hold.task or self.cancellation.is_wanted or request.wake_unix_ms == 1):  # It only waits.
             self.cancellation.progress.note_waits()
             self.cancellation.progress.warn_of_early_loss()
+            await self._step_output.warn_of_replaced(self._scope)
         if self._hold.task and self._replay.permits:
             await self._replay.permits.leave_queues()
         if not self._hold.may_be_ahead:

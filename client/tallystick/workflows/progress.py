@@ -8,6 +8,9 @@ A wait that a deploy has put in front of those calls is no progress. So the note
 back to them, or has got past another wait.
 
 Without that note, the run's newest stored call says how far it had come. A wait that is added after it goes unnoticed.
+
+A run that has called steps but made no effect has a note of its own, which doesn't delay a cancel. Both notes show
+whether a changed step leads to an effect in a part of the run that is already over.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
+from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.identity import ASK, EVENT_WAITS, LIMIT, RESULT, SLEEP, WAIT_FOR
 from tallystick.runs.limits.limit_block import ADDED
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, WINNER
@@ -46,8 +50,9 @@ class Progress:
         self.is_loaded = self.has_added_block = self._has_effect = False
         self._scope, self._replay, self._retries = scope, scope.run.replay, retries
         self._key = digest_of(["suspended", retries])
+        self._key_without_effect = digest_of(["suspended without an effect", retries])
         self._last_returned = ""
-        self._has_continued = False
+        self._has_continued = self._has_step = self._has_ended_new_wait = False
         self._passed = Counter[str]()
         """The labels and places of the noted waits that have ended in this execution."""
         self._lost_at: Call | None = None
@@ -70,6 +75,8 @@ class Progress:
             elif not (call.outcome_seq or call.label in _BEFORE_WAITS):
                 self._has_continued = True
         self._has_effect |= self._replay.is_effect(call)
+        self._has_step = self._has_step or bool(call.step and is_of_program(self._scope, call.label))
+        self._has_ended_new_wait |= call.label in EVENT_WAITS and not call.outcome_seq
 
     def _new_call_ends(self, call: Call, error: BaseException | None) -> None:
         if self.has_waited_in(call):
@@ -110,6 +117,36 @@ class Progress:
         elif self.open and (self._has_effect or self._replay.notes.get(BEGUN, self._key)):
             after = list({digest_of(self._last_returned)} & self._scope.asked)
             self._replay.notes.replace(BEGUN, self._key, {"waits": self._open_places(), "after": after})
+        elif self.open and self._has_step:
+            self._replay.notes.replace(BEGUN, self._key_without_effect, {"waits": self._open_places()})
+
+    async def wait_ahead_seq(self) -> int:
+        """Return the seq of the run's last wait if the code has yet to come back to it, or else 0."""
+        if self._has_ended_new_wait:
+            return 0
+        stored = self._replay.stored
+        newest = [each for label in EVENT_WAITS for each in stored.with_label(label)[-1:]]
+        ended = max(newest, key=_last_seq, default=None)
+        if suspended_seq := self._suspension_ahead_seq(_last_seq(ended) if ended else 0):
+            return suspended_seq
+        # Skipped questions have their own check, and a retry skips what has followed its error.
+        if ended is None or ended.label == ASK or self._replay.notes.follows_retried_failure(ended.seq):
+            return 0
+        is_unasked = ended in await stored.unasked(self._scope, ended.label)
+        return ended.seq if is_unasked and not await stored.inside_asked_steps([ended], self._scope) else 0
+
+    def _suspension_ahead_seq(self, ended_seq: int) -> int:
+        """Do the same for the waits in which the run was suspended. Its last stored wait has ended at `ended_seq`."""
+        notes = self._replay.notes
+        timeouts = [each for each in notes.of_kind(FAILURE) if each.value.get("step") in EVENT_WAITS]
+        ended_seq = max([ended_seq, *(each.seq for each in (*timeouts, *notes.of_kind(WINNER)))])
+        reached = Counter(each.label for each in self.open.values())
+        for note in filter(None, (notes.get(BEGUN, key) for key in (self._key, self._key_without_effect))):
+            labels = Counter(each for each in note.value["waits"] if ":" not in each)  # The others are places.
+            has_only_waits = labels.keys() <= EVENT_WAITS  # A call that was waiting for a permit may be the effect.
+            if note.seq > ended_seq and has_only_waits and labels - reached:
+                return note.seq
+        return 0
 
     @cached_property
     def waits(self) -> Counter[str]:

@@ -15,6 +15,7 @@ from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.identity import function_in
 from tallystick.runs.log import AgentLog
+from tallystick.runs.notes import DIVERGED
 from tallystick.runs.scope import Scope
 from tallystick.secrets.streams import TextStream
 from tallystick.v1.workflow_pb2 import OUTPUT_KIND_RESET, OUTPUT_KIND_VALUE, OutputEvent, OutputKind, RunInfo
@@ -24,6 +25,7 @@ from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import steps_name
 
 _LABEL_BYTES: Final = 200
+_REPLACED_TEXT: Final = digest_of(["replaced text"])
 
 
 class StepOutput:
@@ -40,6 +42,7 @@ class StepOutput:
         self._completed: set[str] = set()
         self._steps_with_text: set[str] = set()
         self._earlier_steps_with_text: set[str] | None = None
+        self._new_labels: set[str] = set()
         self._cancelled_in: dict[str, list[tuple[str, int]]] = {}
         self._attempts_with_text: WeakSet[Scope] = WeakSet()
         self._has_figures: WeakKeyDictionary[Scope, bool] = WeakKeyDictionary()
@@ -111,6 +114,38 @@ class StepOutput:
         if earlier:
             for name in (scope.inside, *self._take_cancelled(scope.inside)):
                 self._reset(name)
+
+    async def withdraw_interrupted(self, call: Call) -> None:
+        """Before a step's first new call, withdraw the text of its unfinished calls. Changed code may skip those."""
+        root = call.caller.scope.chain[0]
+        if not self._stored.outputs or call.name in self.attempts or call.label in self._new_labels:
+            return
+        self._new_labels.add(call.label)
+        for each in list(await root.run.replay.stored.unasked(root, call.label)):
+            is_unfinished = each.step is not None and not each.step.is_completed
+            # A parallel task may ask for it during the read, and then withdraws the text itself.
+            if (
+                is_unfinished
+                and each.name in (earlier := await self.earlier_steps_with_text())
+                and each.is_unasked(root)
+            ):
+                earlier.discard(each.name)
+                self._reset(each.name)
+
+    async def warn_of_replaced(self, root: Scope) -> None:
+        """Warn if the output has the text of a replaced step. It stays, since a rollback would bring that step back."""
+        replay = root.run.replay
+        if not self._stored.outputs or replay.notes.get(DIVERGED, _REPLACED_TEXT):
+            return
+        if passed := await replay.replaced_steps.passed_for_new_calls(root):
+            calls = [*passed, *await replay.stored.made_in(each.name for each in passed)]
+            with_text = await self.earlier_steps_with_text()
+            if label := next((each.label for each in calls if each.name in with_text), ""):
+                replay.notes.warn(
+                    f"{label} has been called again after a change, so the run's output has its earlier text as well "
+                    "as the new one. With identified_by, a step isn't called again when its other arguments change",
+                    _REPLACED_TEXT,
+                )
 
     def was_cancelled(self, call: Call) -> None:
         """Record that the text of a step is unfinished, so that it is withdrawn with that of a step around it."""

@@ -502,7 +502,14 @@ async def test_an_identified_effect_is_held_if_the_step_around_it_has_changed(cl
             await identified(8, prompt)
         return await identified(7, prompt)
 
-    assert await kept(client, await before_deploy(client, lambda _: settle(code.prompt))) == "old"
+    run = await before_deploy(client, lambda _: settle(code.prompt))
+    assert (await client.check_runs(deployed))[0].may_repeat
+    async with client.worker(deployed, strict=True):
+        assert "If one effect replaces the other" in (await is_held(run)).detail  # 8 may be a new spelling of 7.
+        await run.resolve("repeat")
+        await asyncio.sleep(30)
+        await run.resolve("keep", hold=(await is_held(run)).hold)
+        assert await run.result(timeout_s=20) == "old"
     assert [order for order, *_ in bank] == [7, 8]
 
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_status, poll, simulated
+from tests.simulated.workflows.harness import happened, has_happened, has_status, poll, simulated
 from tests.simulated.workflows.test_deploys import is_held
 from tests.simulated.workflows.test_turn_inputs import turn
 
@@ -583,6 +583,205 @@ async def test_an_effect_can_be_added_after_a_changed_step_with_the_same_result(
     assert (sent(), (await run.info()).warnings) == (["refund", "voucher added"], ())
 
 
+@tallystick.step
+async def write_and_give(prompt):
+    await give_voucher(await write(prompt))
+
+
+@tallystick.step(identified_by="order")
+async def give_credit(order, *, effect_key):
+    happened.append(f"voucher {order}")
+
+
+@tallystick.workflow(strict=True)
+async def gives_to_extracted_id(agent, how):
+    if how == "inside a step":
+        await write_and_give(prompt())
+    else:
+        await (give_voucher if how == "once_per" else give_credit)(await write(prompt()))
+    await agent.receive()
+
+
+@pytest.mark.parametrize("how", ["once_per", "identified_by", "inside a step"])
+@simulated()
+async def test_an_effect_is_held_if_a_changed_step_has_chosen_what_identifies_it(cluster, client, how):
+    async with client.worker(gives_to_extracted_id):
+        run = await waiting(client, gives_to_extracted_id, how)
+        happened.append("new prompt")
+        await client.agent("a").send("thanks")
+        assert "If one effect replaces the other" in (await is_held(run)).detail
+        if how == "inside a step":
+            happened.append("old prompt")
+        else:
+            await run.resolve("keep", call="test_replaced_steps.write")
+        await run.result(timeout_s=600)
+    assert sent() == ["voucher old"]
+
+
+# Effects where the earlier result had led to none
+
+
+@tallystick.step
+async def is_cheap(prompt, price):
+    return price < (80 if prompt.startswith("old") else 100)
+
+
+@tallystick.step(limit=tallystick.Limit("shop", concurrency=1))
+async def buy(price, *, effect_key):
+    happened.append(f"bought at {price}")
+
+
+WAITS = {
+    "sleep": lambda agent: agent.sleep(60),
+    "message": lambda agent: agent.receive(),
+    "race": lambda agent: agent.first(message=agent.receive(), timer=agent.sleep(60)),
+}
+
+
+@tallystick.workflow
+async def watches(agent, wait, *, has_effect=False):
+    if has_effect:
+        await agent.update({"status": "watching"})
+    for price in (95, 90, 120):
+        if await is_cheap(prompt(), price):
+            await buy(price)
+        await WAITS[wait](agent)
+
+
+async def end_wait(client, wait):
+    await (asyncio.sleep(60) if wait == "sleep" else client.agent("a").send("next"))
+
+
+@pytest.mark.long(keep=3)
+@pytest.mark.parametrize("wait", WAITS)
+@pytest.mark.parametrize("has_effect", [False, True])
+@pytest.mark.parametrize("rounds", [1, 2])
+@simulated()
+async def test_a_run_is_held_before_it_acts_on_a_round_that_is_over(cluster, client, wait, has_effect, rounds):
+    async with client.worker(watches, strict=True):
+        run = await waiting(client, watches, wait, has_effect=has_effect)
+        if rounds == 2:
+            await end_wait(client, wait)
+            await asyncio.sleep(10)
+        happened.append("new prompt")
+        await end_wait(client, wait)
+        assert "before a wait that the run had already reached" in (await is_held(run)).detail
+        await asyncio.sleep(700)  # The next replays find the changed step's result.
+        await is_held(run)
+    assert sent() == []
+
+
+@simulated()
+async def test_keep_settles_the_past_rounds_and_the_new_prompt_judges_the_next(cluster, client):
+    async with client.worker(watches, strict=True):
+        run = await waiting(client, watches, "sleep")
+        happened.append("new prompt")
+        await is_held(run)
+        await run.resolve("keep", call="test_replaced_steps.is_cheap")
+        await run.result(timeout_s=600)
+    assert (sent(), (await run.info()).warnings) == (["bought at 90"], ())
+
+
+@simulated()
+async def test_a_run_that_is_not_strict_warns_if_it_acts_on_such_a_round(cluster, client):
+    async with client.worker(watches):
+        run = await waiting(client, watches, "sleep")
+        happened.append("new prompt")
+        await run.result(timeout_s=600)
+    assert any("had already reached" in each for each in (await run.info()).warnings)
+
+
+@tallystick.step
+async def takes_long(seconds):
+    happened.append(prompt())
+    await asyncio.sleep(seconds)
+
+
+@tallystick.workflow(strict=True)
+async def buys_at_last(agent, rounds):
+    wanted = await is_cheap(prompt(), 95)
+    for _ in range(rounds):
+        await agent.sleep(10)
+    await takes_long(100)
+    if wanted:
+        await buy(95)
+
+
+@pytest.mark.parametrize("rounds", [0, 2])
+@simulated()
+async def test_an_effect_beyond_the_waits_may_follow_the_new_result(cluster, client, rounds):
+    run = await client.agent("a").start(buys_at_last, rounds)
+    async with client.worker(buys_at_last, grace_s=0):
+        await has_happened("old prompt")
+    happened.append("new prompt")
+    async with client.worker(buys_at_last):
+        await run.result(timeout_s=600)
+    assert (sent(), (await run.info()).warnings) == (["bought at 95"], ())
+
+
+@tallystick.workflow(strict=True)
+async def watches_closely(agent):
+    for price in (95, 120):
+        if await is_cheap(prompt(), price):
+            await buy(price)
+        await agent.sleep(0.5)
+    await takes_long(100)
+
+
+@simulated()
+async def test_a_wait_counts_even_if_it_was_too_short_for_a_suspension(cluster, client):
+    run = await client.agent("a").start(watches_closely)
+    async with client.worker(watches_closely, grace_s=0):
+        await has_happened("old prompt")
+    happened.append("new prompt")
+    async with client.worker(watches_closely):
+        assert "had already reached" in (await is_held(run)).detail
+    assert sent() == []
+
+
+# Output
+
+
+@tallystick.step
+async def stream(prompt, seconds):
+    await tallystick.emit(prompt.split()[0])
+    happened.append(prompt)
+    await asyncio.sleep(seconds)
+
+
+@tallystick.step
+async def stream_inside(prompt, seconds):
+    await stream(prompt, seconds)
+
+
+@tallystick.workflow(strict=True)
+async def streams(agent, seconds, is_inside):
+    await (stream_inside if is_inside else stream)(prompt(), seconds)
+    await agent.sleep(60)
+    await agent.sleep(60)
+
+
+@pytest.mark.parametrize("is_inside", [False, True])
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@simulated()
+async def test_the_text_of_a_replaced_step_is_withdrawn_or_reported(cluster, client, is_interrupted, is_inside):
+    run = await client.agent("a").start(streams, 100 * is_interrupted, is_inside)
+    async with client.worker(streams, grace_s=0):
+        await has_happened("old prompt")
+        await asyncio.sleep(10)
+    happened.append("new prompt")
+    async with client.worker(streams):
+        await run.result(timeout_s=600)
+    shown = []
+    async for event in run.output():
+        if event.kind == "value":
+            shown.append(event)
+        elif event.kind == "reset":
+            shown = [each for each in shown if each.step != event.step]
+    assert [each.value for each in shown] == (["new"] if is_interrupted else ["old", "new"])
+    assert ["its earlier text" in each for each in (await run.info()).warnings] == [True] * (not is_interrupted)
+
+
 # Items that come in another order
 
 
@@ -591,10 +790,15 @@ async def write_next(name):
     return name
 
 
+@tallystick.step(identified_by="name")
+async def write_for(name):
+    return name
+
+
 @tallystick.workflow(strict=True)
 async def serves_customers(agent, is_counted):
     for name in "ab" if prompt() == "old prompt" else "ba":  # A set does this in another process.
-        await (write_next if is_counted else write)(name)
+        await (write_next if is_counted else write_for)(name)
         await give_voucher(name)
         await agent.sleep(60, key=name)
 

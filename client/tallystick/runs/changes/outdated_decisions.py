@@ -1,9 +1,10 @@
 """Notice that an answer or an effect has followed a result which the run no longer has.
 
 What happened between a replaced step and its replacement rests on the earlier result: a person has approved another
-draft, or the run has paid a refund and now chooses a voucher. A child or a team may have worked on that result too.
-A strict run is held in these cases, and also if its code skips a question that has got a no. If a step was only added
-or removed, or the reply was a message or a text, nothing shows that an approval is at stake, so the run gets a warning.
+draft, or the run has paid a refund and now chooses a voucher. A child or a team may have worked on that result too,
+or the run may have chosen to do nothing and begun to wait. A strict run is held in these cases, and also if its code
+skips a question that has got a no. If a step was only added or removed, or the reply was a message or a text, nothing
+shows that an approval is at stake, so the run gets a warning.
 
 A step, a tool or a graph's node that runs again is checked for the steps that it calls itself.
 """
@@ -151,6 +152,9 @@ class OutdatedDecisions:
         elif effects := await self._after_other_tasks(partial(self._delegated, root)):
             how = "after waiting for others, who may have the earlier one"
             await self._stop_after_change(call, root, effects[0], how)
+        elif steps := await self._after_other_tasks(partial(self._overturned, root)):
+            how = "before a wait that the run had already reached, so it may act on a matter that was settled"
+            await self._stop_after_change(call, root, steps[-1], how)
         elif effects := await self._after_other_tasks(partial(self._used_effects, root)):
             self._warn_of_used(effects[0])
         elif await self._after_other_tasks(partial(self._before_replies, root)):
@@ -176,12 +180,13 @@ class OutdatedDecisions:
 
     async def _effects_in_passed_steps(self, call: Call, scope: Scope) -> list[StoredCall]:
         """Return the effects inside the stored calls that the step around a new effect may be replacing."""
-        if not (steps := {each.id for each in await self._steps.passed_around(scope)} - self._without_effects):
+        passed = await self._steps.passed_around(scope)
+        if not (steps := {each.id for each in passed} - self._without_effects):
             return []
         effects = await self._unasked_effects(scope.chain[-2], steps)
         if not (effects := self._not_accepted(effects)):
             self._without_effects |= steps
-        return [] if _has_same_kind(effects, call) else effects
+        return [] if _has_same_kind(effects, call) and all(map(_is_for_item, passed)) else effects
 
     async def check_inner_outcome(self, call: Call) -> None:
         """Check a result or an error that the code of a step, a tool or a node is about to get."""
@@ -351,7 +356,15 @@ class OutdatedDecisions:
         if not found:
             return []
         effects = await self._unasked_effects(scope, {scope.id} if scope.inside else None)
-        return [] if _has_same_kind(effects, call) else _between(found, effects)
+        if _has_same_kind(effects, call):
+            found = [each for each in found if not _is_for_item(each.old)]
+        return _between(found, effects)
+
+    async def _overturned(self, root: Scope) -> list[StoredCall]:
+        """Return the replaced steps whose earlier results had led to a wait that the code has yet to come back to."""
+        steps = [each.old for each in await self._undecided(root) if not (each.is_turn or _is_for_item(each.old))]
+        wait_seq = await cast("Control", self._replay.control).wait_ahead_seq() if steps else 0
+        return [each for each in steps if each.seq < wait_seq]
 
     async def _unasked_effects(self, scope: Scope, inside: set[str] | None) -> list[StoredCall]:
         """Return the effects that the code hasn't asked for. `inside` limits them to those in steps with these ids."""
@@ -516,8 +529,13 @@ def _is_in_turn(scope: Scope) -> bool:
 
 
 def _has_same_kind(passed: list[StoredCall], call: Call) -> bool:
-    """In that case, the code says what identifies these calls, so they are items that come in another order."""
+    """In that case, the code says what identifies these calls, so they may be items that come in another order."""
     return any(each.label == stored_label(call.label) for each in passed)
+
+
+def _is_for_item(step: StoredCall) -> bool:
+    """Return whether a step had `identified_by`. A call with other values is then for another item, and no change."""
+    return bool(step.origin.given)
 
 
 def _ending(*, has_failed: bool) -> str:

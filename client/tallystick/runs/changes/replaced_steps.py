@@ -184,6 +184,10 @@ class ReplacedSteps:
         inner = await self._stored.inside_asked_steps(steps, scope)
         return [each for each in steps if each not in inner]
 
+    async def passed_for_new_calls(self, scope: Scope) -> list[StoredCall]:
+        """Return those of them whose step a later execution has called in their place, whatever its result was."""
+        return [each for label in [*self._results(scope).new_suspects] for each in await self.passed(scope, label)]
+
     async def passed_around(self, scope: Scope) -> list[StoredCall]:
         """Return the calls of a scope's step that the code around it has passed over, whether or not they finished."""
         outer, label = scope.chain[-2], function_in(scope.inside)
