@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 
 import tallystick
+from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import happened, has_happened, has_status, poll, simulated
 from tests.simulated.workflows.test_deploys import is_held
 from tests.simulated.workflows.test_turn_inputs import turn
@@ -689,6 +690,32 @@ async def test_a_run_that_is_not_strict_warns_if_it_acts_on_such_a_round(cluster
         happened.append("new prompt")
         await run.result(timeout_s=600)
     assert any("had already reached" in each for each in (await run.info()).warnings)
+
+
+@tallystick.step
+async def quote(day):
+    return (95, 120, 70)[day]
+
+
+@tallystick.workflow(strict=True)
+async def watches_without_a_model(agent):
+    for day in range(3):
+        price = await quote(day)
+        if price < (80 if prompt() == "old prompt" else 100):
+            await buy(price)
+        await agent.sleep(60)
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+@simulated()
+async def test_the_worker_logs_that_changed_code_acts_on_such_a_round(cluster, client, caplog, is_changed):
+    warn_once.cache_clear()
+    async with client.worker(watches_without_a_model):
+        run = await waiting(client, watches_without_a_model)
+        happened.append("new prompt" if is_changed else "old prompt")
+        await run.result(timeout_s=600)
+    assert sent() == [*["bought at 95"] * is_changed, "bought at 70"]
+    assert ("had already reached" in caplog.text) == is_changed
 
 
 @tallystick.step

@@ -21,9 +21,10 @@ from tallystick._model.digests import digest_of
 from tallystick.runs.changes.candidates import ADDRESSED, OF_ADAPTERS, is_of_program, is_unmarked_effect
 from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.changes.lost_questions import SkippedQuestions
-from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement
+from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement, is_parallel
 from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, RESULT, RESULTS, WAIT_FOR, function_in, stored_label
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, REPLACED, WAIT
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
@@ -47,7 +48,7 @@ class OutdatedDecisions:
         """The stored effects that the code has asked for since a step may have been replaced."""
         self._seqs_after_output: list[int] = []
         """Where calls began that have followed output since then. Their executions have emitted at that place too."""
-        self._has_output = False
+        self._has_output = self._is_past_waits = False
         self._has_suspect_output = False
         """The workflow's own code has emitted a value after a step that may have been replaced."""
         self._effects_at_cleanup = 0
@@ -136,8 +137,26 @@ class OutdatedDecisions:
             )
         for scope in call.caller.scope.chain[1:] if self._replay.control and not self._replay.before_cancel else ():
             await self._check_inner_effect(call, scope)
-        if not self._has_changes(root) or self._checked.get(call.label) == (state := self._state(root)):
+        if self._has_changes(root) and self._checked.get(call.label) != self._state(root):
+            await self._check_after_changes(call, root)
+        if not (self._is_past_waits or call.is_kept or divergence.has_noted(call)):
+            await self._log_if_added(call)
+
+    async def _log_if_added(self, call: Call) -> None:
+        """A deploy may add an effect on purpose, so the run itself gets no warning. Parallel tasks have no order."""
+        scope, control = call.caller.scope, self._replay.control
+        if not control or self._replay.before_cancel or scope.inside or is_parallel(scope):
             return
+        self._is_past_waits = not await control.wait_ahead_seq()
+        if not (self._is_past_waits or self._replay.divergence.is_busy()):
+            warn_once(
+                f"a replay of workflow {scope.run.workflow} makes a new call of {call.label} before a wait that its "
+                "run had already reached. Changed code also applies to what open runs have done, such as the past "
+                "rounds of a loop. If it shouldn't, give the new workflow another name"
+            )
+
+    async def _check_after_changes(self, call: Call, root: Scope) -> None:
+        divergence, state = self._replay.divergence, self._state(root)
         if (has_diverged := divergence.has_noted(call)) and not divergence.is_strict:
             return  # The run has a warning about this call.
         if call.is_kept:
