@@ -7,6 +7,7 @@ import pytest
 import tallystick
 from tallystick.integrations._loops.loop import open_loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT
+from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.hold import HOLD_S
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, simulated
 from tests.simulated.workflows.test_deploys import (
@@ -509,3 +510,21 @@ async def test_such_turns_may_be_reworded_and_followed_by_others(cluster, client
     async with client.worker(deployed):
         await run.result(timeout_s=60)
     assert any("have changed places" in each for each in (await run.info()).warnings) == warns
+
+
+@tallystick.workflow(strict=True)
+async def takes_turns(_agent, turns):
+    for options in turns:
+        await turn(**options)
+
+
+@pytest.mark.parametrize(
+    ("second", "warns"),
+    [({}, True), ({"text": "other"}, False), ({"details": "order 2"}, False), ({"key": "order 2"}, False)],
+)
+@simulated()
+async def test_turns_without_a_key_are_logged_if_their_inputs_look_equal(cluster, client, caplog, second, warns):
+    warn_once.cache_clear()
+    async with client.worker(takes_turns):
+        await client.agent("a").run(takes_turns, [{"text": "refund"}, {"text": "refund", **second}])
+    assert ("inputs look equal" in caplog.text) == warns

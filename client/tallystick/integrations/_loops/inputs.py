@@ -2,6 +2,7 @@
 
 A turn without a key is found by its count, so another prompt may be that of another item. A strict run is held for it.
 Other instructions or another history only give it a warning, since they may be just another wording.
+The digests don't cover closures or the inside of ordinary objects, so turns whose inputs look equal are logged.
 
 A turn with a key may get any input, and every turn may get other instructions. But if these change after a new or
 changed call, that call may have chosen another order or customer, so the run is held too. A call in a child task or a
@@ -41,6 +42,7 @@ from tallystick.runs.equal_calls import Origin
 from tallystick.runs.equal_questions import call_key
 from tallystick.runs.identity import EVENT_WAITS, call_name, call_parts
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Note
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.cancellation import Cancellation
@@ -54,6 +56,11 @@ _REPAIRED: Final = "in a turn that had failed"
 _ONE_KEEP: Final = ". If you have only reworded its prompts, one `keep` covers its later stored turns too"
 _SHARES_KEY: Final = "and its turns with that key have changed places"
 _ONLY_IF_INSERTED: Final = ". That is right for an inserted turn. If you have removed or swapped turns, undo the deploy"
+_LOOKS_EQUAL: Final = (
+    "agent {!r} has several turns without a key whose inputs look equal. If they are for different items, which only "
+    "an object, a closure or a graph's system prompt names, a deploy that reorders them gives an item the wrong turn. "
+    "In that case, give each turn a key that names its item"
+)
 
 
 @dataclass(slots=True)
@@ -188,6 +195,8 @@ class LoopInput:
                 with self._calling():
                     await self._check_turn(label, place)
                 self._report_replaced_turn(label, place)
+                if self._series and self._series.repeats_input(self.digest):
+                    warn_once(_LOOKS_EQUAL.format(self._name))
             self._is_checked = True
 
     async def check_background(self, label: str, place: JSON, background: Mapping[str, object]) -> None:

@@ -33,6 +33,7 @@ class Series:
         self._stored: dict[int, dict[str, str]] = {}
         self._unmatched: dict[str, set[int]] = defaultdict(set)
         self._shared: set[tuple[int, str]] = set()
+        self._inputs: set[str] = set()
         self._changed: dict[str, list[int]] = {}
         """By a digest, the counts of the stored loops that have got it, until a note lists them."""
         for counts in (count_from(1), count_from(-1, -1)):
@@ -46,6 +47,12 @@ class Series:
         """Return whether a loop isn't in the task of the first one. One contestant of a race counts as its caller."""
         tasks = {"": contestants[-1].caller if contestants else task, **{each.race: each.task for each in contestants}}
         return any(self._tasks.setdefault(race, ref(own))() is not own for race, own in tasks.items())
+
+    def repeats_input(self, digest: str) -> bool:
+        """Take the digest of all that a loop was given, and return whether this execution has given it to another."""
+        is_known = digest in self._inputs
+        self._inputs.add(digest)
+        return is_known
 
     def skip(self, first: int, end: int) -> None:
         """Stop expecting the loops from one position up to another."""
