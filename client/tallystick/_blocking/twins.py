@@ -2750,6 +2750,7 @@ class SyncAgent:
             NotFound: the agent does not exist.
             Conflict: the log does not end at `expected_seq`.
             Invalid: this object is on a branch; use `delete_branch` to delete only the branch.
+            StaleOwner: a run or another holder has the agent's lease. Cancel that run first, and wait for its end.
         """
         return self._portal.run(
             self._inner.delete(expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s)

@@ -1899,6 +1899,7 @@ class Agent:
             NotFound: the agent does not exist.
             Conflict: the log does not end at `expected_seq`.
             Invalid: this object is on a branch; use `delete_branch` to delete only the branch.
+            StaleOwner: a run or another holder has the agent's lease. Cancel that run first, and wait for its end.
         """
         revision = await removal.delete_agent(self._writer, expected_seq, idempotency_key, timeout_s)
         self._forget_log()

@@ -49,7 +49,9 @@ class OnceSteps:
         if first_digest != digest:
             raise Invalid(
                 f"step {name!r} happens once, but this run has already called it with other arguments. "
-                "If both calls are to happen, add the argument that differs to once_per",
+                "If both calls are to happen, add the argument that differs to once_per. If the second one only "
+                "repeats the first, as when a model asks again in other words, call the step from code that catches "
+                "this error",
                 metadata={"step": name},
             )
         if has_other_closure(first.function, step.function):
