@@ -136,7 +136,7 @@ class Execution:
         self.id: Final = stored.id
         self.number: Final = stored.number
         self.retries: Final = stored.retries
-        self.package: Final = workflow.function.__module__.partition(".")[0]
+        self.package: Final = (workflow.function.__module__ or "").partition(".")[0]  # `exec` may leave it None.
         self.agent: Final = (agent.namespace, agent.name, agent.branch)
         self.gate: Final = PauseGate()
         self.is_strict: Final = is_strict or workflow.strict
