@@ -43,7 +43,7 @@ from tallystick.runs.changes.former_calls import find_former, find_respelled
 from tallystick.runs.changes.lost_changes import LostChanges
 from tallystick.runs.changes.lost_questions import call_with_answers
 from tallystick.runs.changes.newest_outcomes import NewestOutcomes
-from tallystick.runs.changes.outdated_decisions import OutdatedDecisions
+from tallystick.runs.changes.outdated_decisions import ACTS_ON_OTHERS, OutdatedDecisions
 from tallystick.runs.changes.replaced_steps import ReplacedSteps
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
@@ -323,6 +323,10 @@ class Replay:
             )
             if may_repeat and not (call.has_outcome or self.stored.get(call.name)):
                 await self._check_new_effect(call)
+            elif (
+                call.label in ACTS_ON_OTHERS and self.is_replay and not (call.has_outcome or self.stored.get(call.name))
+            ):
+                await self.outdated.check_target(call)
             elif call.given or self.divergence.kept:
                 await self.divergence.check_result_is_own(call)
             if call.label in READS and call.has_outcome:

@@ -508,6 +508,7 @@ async def schedule(
         "agent.schedule",
         [ref.agent, name, workflow, arguments.identity, cron, timezone],
         write,
+        target="schedules",  # A changed step may choose another name for the same schedule.
         values=arguments.values,
     )
     return schedule_info(workflow_pb2.ScheduleInfo.FromString(cast("bytes", stored)))
@@ -521,4 +522,4 @@ async def unschedule(store: WorkflowStore, ref: common_pb2.AgentRef, name: str) 
         request = workflow_pb2.DeleteScheduleRequest(agent=ref, name=name, key=store.calls.runtime.new_key())
         await store.write(lambda stub: stub.DeleteSchedule, request)
 
-    await recorded("agent.unschedule", [ref.agent, name], write)
+    await recorded("agent.unschedule", [ref.agent, name], write, target="schedules")

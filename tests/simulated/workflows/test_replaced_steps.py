@@ -766,6 +766,74 @@ async def test_a_wait_counts_even_if_it_was_too_short_for_a_suspension(cluster, 
     assert sent() == []
 
 
+async def cancel_booking(agent, name):
+    await agent.client.agent(name).get_run("booking").cancel()
+
+
+async def claim_task(agent, name):
+    await agent.claim("plan", "tasks", name)
+
+
+TARGETS = {
+    "schedule": lambda agent, name: agent.client.agent("b").schedule(name, streams, 0, is_inside=False, cron="@yearly"),
+    "unschedule": lambda agent, name: agent.client.agent("c").unschedule(name),
+    "cancel": cancel_booking,
+    "claim": claim_task,
+}
+
+
+def add_tasks(plan):
+    for name in ("old", "new"):
+        plan.board("tasks").add(name, title=name)
+
+
+@tallystick.workflow(strict=True)
+async def picks_a_target(agent, how):
+    await agent.edit_context("plan", add_tasks)
+    await TARGETS[how](agent, await write(prompt()))
+    await agent.receive()
+
+
+@pytest.mark.parametrize("how", TARGETS)
+@pytest.mark.parametrize("repeats", [False, True])
+@simulated(contexts=True)
+async def test_a_run_is_held_before_a_changed_step_picks_another_target(cluster, client, how, repeats):
+    for name in ("old", "new"):
+        await client.agent(name).start(watches_closely, id="booking", at=86400)
+        await client.agent("c").schedule(name, watches_closely, cron="@yearly")
+    async with client.worker(picks_a_target):
+        run = await waiting(client, picks_a_target, how)
+        happened.append("new prompt")
+        await client.agent("a").send("thanks")
+        await is_held(run)
+        await (run.resolve("repeat") if repeats else run.resolve("keep", call="test_replaced_steps.write"))
+        await run.result(timeout_s=600)
+    schedules = {(each.agent, each.name) async for each in client.schedules()}
+    assert (("b", "new") in schedules) == (repeats and how == "schedule")
+    assert (("c", "new") not in schedules) == (repeats and how == "unschedule")
+    assert (await client.agent("new").get_run("booking").status() == "cancelled") == (repeats and how == "cancel")
+
+
+@tallystick.workflow(strict=True)
+async def subscribes(agent):
+    await agent.client.agent("b").schedule("digest", streams, prompt(), is_inside=False, cron="@yearly")
+    await agent.receive()
+
+
+@simulated()
+async def test_a_deploy_does_not_bring_back_a_schedule_that_was_removed(cluster, client):
+    async with client.worker(subscribes):
+        run = await waiting(client, subscribes)
+        await client.agent("b").unschedule("digest")
+        happened.append("new prompt")
+        assert (await client.check_runs(subscribes))[0].may_repeat
+        await client.agent("a").send("thanks")
+        await is_held(run)
+        await run.resolve("keep")
+        await run.result(timeout_s=600)
+    assert [each async for each in client.schedules()] == []
+
+
 # Output
 
 

@@ -25,6 +25,7 @@ from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement, is_
 from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, RESULT, RESULTS, WAIT_FOR, function_in, stored_label
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, REPLACED, WAIT
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
@@ -35,6 +36,10 @@ if TYPE_CHECKING:
 SKIPS_ANSWER: Final = "without having come to a question that a person has answered with something other than yes"
 
 _DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
+ACTS_ON_OTHERS: Final = frozenset({CLAIM_LABEL, "claim.finish", "run.cancel", "run.retry", "run.resolve"})
+"""These calls do no harm if they are repeated, so they aren't effects. But a changed step may pick another target."""
+
+_OVERTURNS: Final = "before a wait that the run had already reached, so it may act on a matter that was settled"
 _AWAITS_OTHERS: Final = (WAIT_FOR, RESULT, RESULTS, "agent.run")
 
 
@@ -142,6 +147,14 @@ class OutdatedDecisions:
         if not (self._is_past_waits or call.is_kept or divergence.has_noted(call)):
             await self._log_if_added(call)
 
+    async def check_target(self, call: Call) -> None:
+        """Before a new call of `ACTS_ON_OTHERS`, hold the run or warn if it rests on a step that has changed."""
+        root = call.caller.scope.chain[0]
+        if self._has_changes(root) and (steps := await self._after_other_tasks(partial(self._overturned, root))):
+            await self._stop_after_change(call, root, steps[-1], _OVERTURNS)
+        elif not self._is_past_waits:
+            await self._log_if_added(call)
+
     async def _log_if_added(self, call: Call) -> None:
         """A deploy may add an effect on purpose, so the run itself gets no warning. Parallel tasks have no order."""
         scope, control = call.caller.scope, self._replay.control
@@ -172,8 +185,7 @@ class OutdatedDecisions:
             how = "after waiting for others, who may have the earlier one"
             await self._stop_after_change(call, root, effects[0], how)
         elif steps := await self._after_other_tasks(partial(self._overturned, root)):
-            how = "before a wait that the run had already reached, so it may act on a matter that was settled"
-            await self._stop_after_change(call, root, steps[-1], how)
+            await self._stop_after_change(call, root, steps[-1], _OVERTURNS)
         elif effects := await self._after_other_tasks(partial(self._used_effects, root)):
             self._warn_of_used(effects[0])
         elif await self._after_other_tasks(partial(self._before_replies, root)):
