@@ -321,11 +321,10 @@ class Replay:
             may_repeat = (call.effect or call.once_per is not None) and (
                 self.is_replay or self.stored.by_name or self.stored.lasting
             )
-            if may_repeat and not (call.has_outcome or self.stored.get(call.name)):
+            is_new = not (call.has_outcome or self.stored.get(call.name))
+            if is_new and may_repeat:
                 await self._check_new_effect(call)
-            elif (
-                call.label in ACTS_ON_OTHERS and self.is_replay and not (call.has_outcome or self.stored.get(call.name))
-            ):
+            elif is_new and self.is_replay and call.label in ACTS_ON_OTHERS:
                 await self.outdated.check_target(call)
             elif call.given or self.divergence.kept:
                 await self.divergence.check_result_is_own(call)

@@ -505,9 +505,14 @@ async def test_an_identified_effect_is_held_if_the_step_around_it_has_changed(cl
     run = await before_deploy(client, lambda _: settle(code.prompt))
     assert (await client.check_runs(deployed))[0].may_repeat
     async with client.worker(deployed, strict=True):
-        assert "If one effect replaces the other" in (await is_held(run)).detail  # 8 may be a new spelling of 7.
+        first = await is_held(run)
+        assert "If one effect replaces the other" in first.detail  # 8 may be a new spelling of 7.
         await run.resolve("repeat")
-        await asyncio.sleep(30)
+
+        async def is_held_again():
+            return (await run.info()).hold not in ("", None, first.hold)
+
+        await poll(is_held_again, within_s=60, what="the run is held at its second call")
         await run.resolve("keep", hold=(await is_held(run)).hold)
         assert await run.result(timeout_s=20) == "old"
     assert [order for order, *_ in bank] == [7, 8]

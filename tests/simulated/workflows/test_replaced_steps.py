@@ -1,13 +1,14 @@
 """An answer or an effect that has followed one result of a step says nothing about another result."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from datetime import timedelta
 
 import pytest
 
 import tallystick
 from tallystick.runs.pitfalls import warn_once
+from tallystick.workflows.hold import HOLD_S
 from tests.simulated.workflows.harness import happened, has_happened, has_status, poll, simulated
 from tests.simulated.workflows.test_deploys import is_held
 from tests.simulated.workflows.test_turn_inputs import turn
@@ -659,15 +660,19 @@ async def end_wait(client, wait):
 @pytest.mark.parametrize("rounds", [1, 2])
 @simulated()
 async def test_a_run_is_held_before_it_acts_on_a_round_that_is_over(cluster, client, wait, has_effect, rounds):
+    async def has_judged_twice():
+        return sum(["is_cheap" in each.name async for each in client.agent("a").steps.list()]) == 2
+
     async with client.worker(watches, strict=True):
         run = await waiting(client, watches, wait, has_effect=has_effect)
         if rounds == 2:
             await end_wait(client, wait)
-            await asyncio.sleep(10)
+            await poll(has_judged_twice, within_s=60, what="the second round is judged")
+            await has_status(run, "waiting")
         happened.append("new prompt")
         await end_wait(client, wait)
         assert "before a wait that the run had already reached" in (await is_held(run)).detail
-        await asyncio.sleep(700)  # The next replays find the changed step's result.
+        await cluster.sleep(2 * HOLD_S + 100)  # The next replays find the changed step's result.
         await is_held(run)
     assert sent() == []
 
@@ -862,8 +867,9 @@ async def streams(agent, seconds, is_inside):
 async def test_the_text_of_a_replaced_step_is_withdrawn_or_reported(cluster, client, is_interrupted, is_inside):
     run = await client.agent("a").start(streams, 100 * is_interrupted, is_inside)
     async with client.worker(streams, grace_s=0):
-        await has_happened("old prompt")
-        await asyncio.sleep(10)
+        async with asyncio.timeout(60), aclosing(run.output()) as events:
+            await anext(events)
+        await has_status(run, "running" if is_interrupted else "waiting")
     happened.append("new prompt")
     async with client.worker(streams):
         await run.result(timeout_s=600)

@@ -35,11 +35,11 @@ if TYPE_CHECKING:
 
 SKIPS_ANSWER: Final = "without having come to a question that a person has answered with something other than yes"
 
-_DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
 ACTS_ON_OTHERS: Final = frozenset({CLAIM_LABEL, "claim.finish", "run.cancel", "run.retry", "run.resolve"})
 """These calls do no harm if they are repeated, so they aren't effects. But a changed step may pick another target."""
 
 _OVERTURNS: Final = "before a wait that the run had already reached, so it may act on a matter that was settled"
+_DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
 _AWAITS_OTHERS: Final = (WAIT_FOR, RESULT, RESULTS, "agent.run")
 
 
