@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 import tallystick
-from tests.integrations.durable_scenario import SCRIPTS, shown_output, simulate, world
+from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute
-from tests.simulated.workflows.harness import has_status, killed_afterwards, poll
+from tests.simulated.workflows.harness import has_status, killed_afterwards, poll, shown_output
 from tests.simulated.workflows.test_deploys import is_held
 
 CODE = {}

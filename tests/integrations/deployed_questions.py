@@ -8,9 +8,9 @@ import pytest
 
 import tallystick
 from tests.integrations import durable_scenario
-from tests.integrations.durable_scenario import SCRIPTS, shown_output, simulate, world
+from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.loop_checks import PROGRAM, replayed
-from tests.simulated.workflows.harness import has_status, killed_afterwards
+from tests.simulated.workflows.harness import has_status, killed_afterwards, shown_output
 from tests.simulated.workflows.test_deploys import code, is_held, think
 from tests.simulated.workflows.test_turn_inputs import look_up, repeat_until_it_goes_on
 from tests.wait import until

@@ -18,7 +18,7 @@ import pytest
 
 import tallystick
 from tallystick.testing import SimCluster
-from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.harness import has_status, shown_output
 from tests.wait import until
 
 INPUT_TOKENS, OUTPUT_TOKENS = 10, 3
@@ -713,17 +713,6 @@ def simulate(scenario, *args, within_s=300):
     vars(world).update(vars(World()))
     with SimCluster(nodes=1, seed=2) as cluster:
         return cluster.run(with_client, within_s=within_s)
-
-
-async def shown_output(run):
-    """Return the values that a reader of the output shows in the end."""
-    shown = []
-    async for event in run.output():
-        if event.kind == "reset":
-            shown = [each for each in shown if each.step != event.step]
-        elif event.kind == "value":
-            shown.append(event)
-    return [each.value for each in shown]
 
 
 @asynccontextmanager

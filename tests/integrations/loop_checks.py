@@ -15,9 +15,9 @@ from tallystick.runs.questions import Questions
 from tallystick.workflows import cancellation
 from tallystick.workflows.waits import Waits
 from tests.integrations.durable_scenario import pay as pay_now
-from tests.integrations.durable_scenario import shown_output, simulate, world
+from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.subagent_limits import ONE, SubagentLimits
-from tests.simulated.workflows.harness import has_status, killed_afterwards
+from tests.simulated.workflows.harness import has_status, killed_afterwards, shown_output
 from tests.wait import WITHIN_S, until
 
 PROGRAM = {}

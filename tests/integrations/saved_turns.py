@@ -12,13 +12,12 @@ from tests.integrations.durable_scenario import (
     SCRIPTS,
     StatusError,
     reply_ends,
-    shown_output,
     simulate,
     world,
 )
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.subagent_limits import ONE
-from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.harness import has_status, shown_output
 from tests.simulated.workflows.test_deploys import is_held
 from tests.wait import until
 

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from tests.integrations.durable_scenario import INPUT_TOKENS, shown_output, simulate, world
+from tests.integrations.durable_scenario import INPUT_TOKENS, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
-from tests.simulated.workflows.harness import has_status, killed_afterwards
+from tests.simulated.workflows.harness import has_status, killed_afterwards, shown_output
 from tests.wait import until
 
 

@@ -23,9 +23,9 @@ import tallystick
 from tallystick._model.digests import digest_of
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tests.integrations import durable_scenario as shared
-from tests.integrations.durable_scenario import Message, shown_output, simulate, world
+from tests.integrations.durable_scenario import Message, simulate, world
 from tests.integrations.langgraph.graphs import thread
-from tests.simulated.workflows.harness import has_status, killed_afterwards
+from tests.simulated.workflows.harness import has_status, killed_afterwards, shown_output
 from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow

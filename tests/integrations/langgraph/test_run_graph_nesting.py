@@ -7,9 +7,10 @@ from langgraph.graph import START, StateGraph
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
-from tests.integrations.durable_scenario import shown_output, simulate
+from tests.integrations.durable_scenario import simulate
 from tests.integrations.langgraph.graphs import thread
 from tests.integrations.langgraph.test_run_graph import Model, State, outcome, sequence
+from tests.simulated.workflows.harness import shown_output
 
 pytestmark = pytest.mark.slow
 

@@ -11,11 +11,11 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
 from tallystick.integrations.langgraph import run_graph
-from tests.integrations.durable_scenario import INPUT_TOKENS, pay, shown_output, simulate
+from tests.integrations.durable_scenario import INPUT_TOKENS, pay, simulate
 from tests.integrations.langgraph.test_run_graph import Model, refund
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.unchecked_replies import UncheckedReplies, cut_off
-from tests.simulated.workflows.harness import killed_afterwards
+from tests.simulated.workflows.harness import killed_afterwards, shown_output
 
 pytestmark = pytest.mark.slow
 

@@ -83,3 +83,14 @@ async def has_happened(what, times=1):
 
 async def output_of(run, **options):
     return [(event.kind, event.value) async for event in run.output(**options)]
+
+
+async def shown_output(run):
+    """Return the values that a reader of the output shows in the end."""
+    shown = []
+    async for event in run.output():
+        if event.kind == "reset":
+            shown = [each for each in shown if each.step != event.step]
+        elif event.kind == "value":
+            shown.append(event)
+    return [each.value for each in shown]

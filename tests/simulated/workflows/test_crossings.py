@@ -13,7 +13,7 @@ from contextlib import suppress
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+from tests.simulated.workflows.harness import happened, has_happened, has_status, note, shown_output, simulated
 
 
 @tallystick.step(attempts=1)
@@ -247,14 +247,8 @@ async def test_the_text_of_inner_steps_that_the_last_attempt_skips_is_withdrawn(
         await say("before")
         await answer()
 
-    shown = []
     async with client.worker(answers):
-        async for event in (await client.agent("a").start(answers)).output():
-            if event.kind == "value":
-                shown.append(event)
-            elif event.kind == "reset":
-                shown = [each for each in shown if each.step != event.step]
-    assert [each.value for each in shown] == ["before", "kept", "draft 2"]
+        assert await shown_output(await client.agent("a").start(answers)) == ["before", "kept", "draft 2"]
     assert happened[1] - happened[0] >= pause_s
 
 

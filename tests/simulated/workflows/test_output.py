@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 
 import pytest
 
@@ -12,7 +13,16 @@ from tallystick.secrets import Env
 from tallystick.workflows import output
 from tallystick.workflows.store import WorkflowStore
 from tallystick_node.core import limits
-from tests.simulated.workflows.harness import happened, has_happened, killed_afterwards, output_of, simulated
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    killed_afterwards,
+    output_of,
+    shown_output,
+    simulated,
+)
+from tests.simulated.workflows.test_replaced_steps import prompt
 
 
 @tallystick.step(backoff=0.1)
@@ -191,3 +201,39 @@ async def test_a_secret_that_is_spread_over_tokens_is_not_stored(cluster, client
         await run.result(timeout_s=60)
     shown = [value for kind, value in await output_of(run) if kind == "value"]
     assert shown == ["Use", " {{secret:env:CRM_KEY}}", " an-e", 7, " an-exam"]
+
+
+@tallystick.step
+async def draft(prompt, seconds):
+    await tallystick.emit(prompt.split()[0])
+    happened.append(prompt)
+    await asyncio.sleep(seconds)
+
+
+@tallystick.step
+async def draft_inside(prompt, seconds):
+    await draft(prompt, seconds)
+
+
+@tallystick.workflow(strict=True)
+async def drafts(agent, seconds, is_inside):
+    await (draft_inside if is_inside else draft)(prompt(), seconds)
+    await agent.sleep(60)
+    await agent.sleep(60)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_inside", [False, True])
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@simulated()
+async def test_the_text_of_a_replaced_step_is_withdrawn_or_reported(cluster, client, is_interrupted, is_inside):
+    run = await client.agent("a").start(drafts, 100 * is_interrupted, is_inside)
+    async with client.worker(drafts, grace_s=0):
+        async with asyncio.timeout(60), aclosing(run.output()) as events:
+            await anext(events)
+        await has_status(run, "running" if is_interrupted else "waiting")
+    happened.append("new prompt")
+    async with client.worker(drafts):
+        await run.result(timeout_s=600)
+    assert await shown_output(run) == (["new"] if is_interrupted else ["old", "new"])
+    assert ["its earlier text" in each for each in (await run.info()).warnings] == [True] * (not is_interrupted)
