@@ -37,6 +37,7 @@ from tallystick.errors import TallystickError
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
+from tallystick.runs.changes.added_effects import AddedEffects
 from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.changes.divergence import Divergence
 from tallystick.runs.changes.former_calls import find_former, find_respelled
@@ -88,7 +89,7 @@ from tallystick.runs.retry import RetryPolicy, mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
 from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction
-from tallystick.runs.stored_calls import StoredCalls
+from tallystick.runs.stored_calls import StoredCall, StoredCalls
 from tallystick.runs.swappable_calls import SwappableCalls, is_known_by_order
 
 if TYPE_CHECKING:
@@ -140,8 +141,8 @@ class Control(Protocol):
     def calling(self, scope: Scope) -> AbstractAsyncContextManager[None]:
         """Count work that doesn't take this path as a call, and refuse it if the run is suspended or held."""
 
-    async def wait_ahead_seq(self) -> int:
-        """Return the seq of the run's last wait if the code has yet to come back to it, or else 0."""
+    async def wait_ahead(self) -> StoredCall | Note | None:
+        """Return the run's last wait, or the note of its suspension, if the code has yet to come back to it."""
 
     def replays_cancel(self, label: str) -> bool:
         """Return whether a later execution takes the same way after a call of this kind was cancelled."""
@@ -191,6 +192,7 @@ class Replay:
         self.replaced_steps: Final = ReplacedSteps(self)
         self.lost_changes: Final = LostChanges(self)
         self.outdated: Final = OutdatedDecisions(self)
+        self.added_effects: Final = AddedEffects(self)
         self.swappable: Final = SwappableCalls()
         self.retries = 0
         self.is_replay = self.has_made_call = False
@@ -268,6 +270,8 @@ class Replay:
                 raise
             if self.is_replay:
                 await self.outdated.check_inner_outcome(call)
+                if self._has_become_effect(call):
+                    await self.outdated.check_late_effect(call)
             return result
 
     async def _make(self, call: Call, make: Callable[[Call], Awaitable[JSON]]) -> JSON:
@@ -433,6 +437,7 @@ class Replay:
             caller.scope.record_end(call.name)
         if self.stored.by_name and call.label != LIMIT and isinstance(error, Exception | None):
             self.newest_outcomes.add(caller.scope, call.label, call.outcome_seq if call.has_outcome else math.inf)
+        self.added_effects.call_ends(call)
         if self.is_replay and error is None:
             self.outdated.call_returns(call)
         if self.is_replay and (error is None or self.notes.get(FAILURE, call.key)):
@@ -699,6 +704,12 @@ class Replay:
     def reads_key(self, label: str) -> bool:
         """Return whether a call of this step has read its key in this run, which makes the step an effect."""
         return bool(self._key_readers) and stored_label(label) in self._key_readers
+
+    def _has_become_effect(self, call: Call) -> bool:
+        """Return whether a workflow's new call has begun as a plain step, and has then read its key."""
+        if not (self.control and self.reads_key(call.label)) or call.effect or call.has_outcome:
+            return False
+        return not ((stored := self.stored.get(call.name)) and stored.seq)
 
     def _key_was_read(self, call: Call) -> None:
         """The note is written beside the running step, since that may never end."""

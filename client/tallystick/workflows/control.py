@@ -14,9 +14,11 @@ from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.identity import LIMIT, WAITS
 from tallystick.runs.lanes import count_call
+from tallystick.runs.notes import Note
 from tallystick.runs.previews import with_stored_path
 from tallystick.runs.retry import exit_as_error, mark_ordinary
 from tallystick.runs.scope import Scope
+from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.abandoned_threads import AbandonedThreads
@@ -253,8 +255,8 @@ class WorkflowControl:
             await self._suspension.check_not_over()
             yield
 
-    async def wait_ahead_seq(self) -> int:
-        return await self._cancellation.progress.wait_ahead_seq()
+    async def wait_ahead(self) -> StoredCall | Note | None:
+        return await self._cancellation.progress.wait_ahead()
 
     def replays_cancel(self, label: str) -> bool:
         return self._cancellation.is_delivered or label in WAITS or label in self._cancellation.own_errors

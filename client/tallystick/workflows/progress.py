@@ -25,7 +25,7 @@ from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.identity import ASK, EVENT_WAITS, LIMIT, RESULT, SLEEP, WAIT_FOR
 from tallystick.runs.limits.limit_block import ADDED
-from tallystick.runs.notes import BEGUN, FAILURE, WAIT, WINNER
+from tallystick.runs.notes import BEGUN, FAILURE, WAIT, WINNER, Note
 from tallystick.runs.races.loose_ends import warn_of_early_loss
 from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import Scope
@@ -120,22 +120,22 @@ class Progress:
         elif self.open and self._has_step:
             self._replay.notes.replace(BEGUN, self._key_without_effect, {"waits": self._open_places()})
 
-    async def wait_ahead_seq(self) -> int:
-        """Return the seq of the run's last wait if the code has yet to come back to it, or else 0."""
+    async def wait_ahead(self) -> StoredCall | Note | None:
+        """Return the run's last wait, or the note of its suspension, if the code has yet to come back to it."""
         if self._has_ended_new_wait:
-            return 0
+            return None
         stored = self._replay.stored
         newest = [each for label in EVENT_WAITS for each in stored.with_label(label)[-1:]]
         ended = max(newest, key=_last_seq, default=None)
-        if suspended_seq := self._suspension_ahead_seq(_last_seq(ended) if ended else 0):
-            return suspended_seq
+        if suspension := self._suspension_ahead(_last_seq(ended) if ended else 0):
+            return suspension
         # Skipped questions have their own check, and a retry skips what has followed its error.
         if ended is None or ended.label == ASK or self._replay.notes.follows_retried_failure(ended.seq):
-            return 0
+            return None
         is_unasked = ended in await stored.unasked(self._scope, ended.label)
-        return ended.seq if is_unasked and not await stored.inside_asked_steps([ended], self._scope) else 0
+        return ended if is_unasked and not await stored.inside_asked_steps([ended], self._scope) else None
 
-    def _suspension_ahead_seq(self, ended_seq: int) -> int:
+    def _suspension_ahead(self, ended_seq: int) -> Note | None:
         """Do the same for the waits in which the run was suspended. Its last stored wait has ended at `ended_seq`."""
         notes = self._replay.notes
         timeouts = [each for each in notes.of_kind(FAILURE) if each.value.get("step") in EVENT_WAITS]
@@ -145,8 +145,8 @@ class Progress:
             labels = Counter(each for each in note.value["waits"] if ":" not in each)  # The others are places.
             has_only_waits = labels.keys() <= EVENT_WAITS  # A call that was waiting for a permit may be the effect.
             if note.seq > ended_seq and has_only_waits and labels - reached:
-                return note.seq
-        return 0
+                return note
+        return None
 
     @cached_property
     def waits(self) -> Counter[str]:

@@ -21,10 +21,9 @@ from tallystick._model.digests import digest_of
 from tallystick.runs.changes.candidates import ADDRESSED, OF_ADAPTERS, is_of_program, is_unmarked_effect
 from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.changes.lost_questions import SkippedQuestions
-from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement, is_parallel
+from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement
 from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, RESULT, RESULTS, WAIT_FOR, function_in, stored_label
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, REPLACED, WAIT
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
@@ -53,7 +52,7 @@ class OutdatedDecisions:
         """The stored effects that the code has asked for since a step may have been replaced."""
         self._seqs_after_output: list[int] = []
         """Where calls began that have followed output since then. Their executions have emitted at that place too."""
-        self._has_output = self._is_past_waits = False
+        self._has_output = False
         self._has_suspect_output = False
         """The workflow's own code has emitted a value after a step that may have been replaced."""
         self._effects_at_cleanup = 0
@@ -144,29 +143,37 @@ class OutdatedDecisions:
             await self._check_inner_effect(call, scope)
         if self._has_changes(root) and self._checked.get(call.label) != self._state(root):
             await self._check_after_changes(call, root)
-        if not (self._is_past_waits or call.is_kept or divergence.has_noted(call)):
-            await self._log_if_added(call)
+        if not (call.is_kept or divergence.has_noted(call)):
+            await self._replay.added_effects.effect_begins(call)
 
     async def check_target(self, call: Call) -> None:
         """Before a new call of `ACTS_ON_OTHERS`, hold the run or warn if it rests on a step that has changed."""
         root = call.caller.scope.chain[0]
         if self._has_changes(root) and (steps := await self._after_other_tasks(partial(self._overturned, root))):
             await self._stop_after_change(call, root, steps[-1], _OVERTURNS)
-        elif not self._is_past_waits:
-            await self._log_if_added(call)
+        else:
+            await self._replay.added_effects.effect_begins(call)
 
-    async def _log_if_added(self, call: Call) -> None:
-        """A deploy may add an effect on purpose, so the run itself gets no warning. Parallel tasks have no order."""
-        scope, control = call.caller.scope, self._replay.control
-        if not control or self._replay.before_cancel or scope.inside or is_parallel(scope):
-            return
-        self._is_past_waits = not await control.wait_ahead_seq()
-        if not (self._is_past_waits or self._replay.divergence.is_busy()):
-            warn_once(
-                f"a replay of workflow {scope.run.workflow} makes a new call of {call.label} before a wait that its "
-                "run had already reached. Changed code also applies to what open runs have done, such as the past "
-                "rounds of a loop. If it shouldn't, give the new workflow another name"
-            )
+    async def check_late_effect(self, call: Call) -> None:
+        """Warn about a new step that has only become an effect by taking its key, which is too late for a hold."""
+        scope, root = call.caller.scope, call.caller.scope.chain[0]
+
+        async def contradicted() -> list[StoredCall]:
+            with scope.order.looking():
+                answers = await self._used_answers(root)
+                return answers or await self._effects_of_replaced(call, root) or await self._overturned(root)
+
+        async with cast("Control", self._replay.control).calling(scope):
+            if self._has_changes(root) and await self._after_other_tasks(contradicted):
+                self._notes.warn(
+                    f"a changed step has returned another result, and the run has then called {call.label}, although "
+                    "it had already acted or waited on the earlier result. Check whether that call was right. If "
+                    f"{call.label} takes effect_key as a parameter, a strict run is held before such a call"
+                )
+            else:
+                with scope.order.looking():
+                    await self._replay.added_effects.effect_begins(call)
+                self._replay.added_effects.call_ends(call)
 
     async def _check_after_changes(self, call: Call, root: Scope) -> None:
         divergence, state = self._replay.divergence, self._state(root)
@@ -394,8 +401,8 @@ class OutdatedDecisions:
     async def _overturned(self, root: Scope) -> list[StoredCall]:
         """Return the replaced steps whose earlier results had led to a wait that the code has yet to come back to."""
         steps = [each.old for each in await self._undecided(root) if not (each.is_turn or _is_for_item(each.old))]
-        wait_seq = await cast("Control", self._replay.control).wait_ahead_seq() if steps else 0
-        return [each for each in steps if each.seq < wait_seq]
+        wait = await cast("Control", self._replay.control).wait_ahead() if steps else None
+        return [each for each in steps if wait and each.seq < wait.seq]
 
     async def _unasked_effects(self, scope: Scope, inside: set[str] | None) -> list[StoredCall]:
         """Return the effects that the code hasn't asked for. `inside` limits them to those in steps with these ids."""
