@@ -78,6 +78,8 @@ MEANINGS: Final = {
     "run_lost_worker": "The run `run` of `agent` has lost `worker` (`why`). Another worker continues it, unless it has "
     "lost more than its `max_recoveries`",
     "runs_not_removed": "Ended runs could not be removed (`why`); retried after 30 s",
+    "schedule_skipped": "The `schedule` of `agent` has started no run at one of its times, because its last run hasn't "
+    "ended or the agent's queue is full",
     "schedule_unreadable": "This node cannot compute the next time of a schedule (`why`), for example because it lacks "
     "the time zone. The schedule fires again in an hour",
     "snapshot_dropped": "A downloaded copy of the state is damaged or outdated (`why`); it was discarded",

@@ -552,7 +552,14 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             )
             for each in due
         ]
-        await self._log.submit_all(commands, timeout_s, schedules.ScheduleResult)
+        results = await self._log.submit_all(commands, timeout_s, schedules.ScheduleResult)
+        for before, result in zip(due, results, strict=True):
+            after = result.schedule if isinstance(result, schedules.ScheduleResult) else None
+            if after and after.last_run == before.last_run and after.due_unix_ms != before.due_unix_ms:
+                log.warning(
+                    "a schedule has skipped a time, because its last run hasn't ended or its agent's queue is full",
+                    extra={"event": "schedule_skipped", "agent": before.agent, "schedule": before.name},
+                )
 
     async def _known_unix_ms(self, context: Context) -> int:
         """Return the time from which a timer is counted. A wrong wall clock would make it fire early or late."""

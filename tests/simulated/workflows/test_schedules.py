@@ -67,11 +67,14 @@ async def test_other_times_drop_a_missed_one_with_a_warning(cluster, client, cap
 
 @pytest.mark.slow
 @simulated()
-async def test_no_run_is_added_while_the_last_one_lasts(cluster, client):
+async def test_no_run_is_added_while_the_last_one_lasts(cluster, client, caplog):
     await client.agent("a").schedule("hourly", tick, "x", lasts_s=86400, cron="@hourly")
     async with client.worker(tick):
         await asyncio.sleep(4 * 3600)
     assert [run.status async for run in client.runs()] == ["waiting"]
+    assert [each.schedule for each in caplog.records if getattr(each, "event", "") == "schedule_skipped"] == [
+        "hourly"
+    ] * 3
 
 
 @pytest.mark.parametrize(
