@@ -1133,7 +1133,10 @@ class SyncBoardView(Mapping[str, dict[str, Value]]):
         return self._portal.call(lambda: self._inner.tasks(status=status))
 
     def add(self, task: str, **fields: ValueLike) -> None:
-        """Add a task with these fields, in one edit. Its status is `open` unless given."""
+        """Add a task with these fields, in one edit. Its status is `open` unless given.
+
+        A finished claim outlasts `remove`, so give a recurring task a new name each time, or call `reopen`.
+        """
         self._portal.call(lambda: self._inner.add(task, **fields))
 
     def set(self, task: str, **fields: ValueLike) -> None:

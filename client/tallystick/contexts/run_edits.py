@@ -12,16 +12,19 @@ from __future__ import annotations
 import asyncio
 import base64
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Final, cast
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
+from tallystick._model.log import Consistency
 from tallystick._shared.calls import ClientCalls
+from tallystick._util.context_variables import setting
 from tallystick.contexts.edit_functions import input_digests, name_of
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.run_replica import BACKUP_PAUSE_S, Draft, RunReplica
+from tallystick.contexts.views.edit_record import RECORD, EditRecord
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Undecided
 from tallystick.runs.call import Call
@@ -33,6 +36,7 @@ from tallystick.runs.run import on_loop
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import context_pb2
+from tallystick.workflows.claim_table import claims_agent, current_claims
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.used_contexts import has_used, record_use
 
@@ -135,10 +139,12 @@ class RunEdits:
             replica.take_writer(self._writers.take_kept(name))
             unused = replica.kept_writer()
             try:
-                update, result = replica.edit(function)
+                with setting(RECORD, record := EditRecord()):
+                    update, result = replica.edit(function)
             except Exception:
                 self._writers.keep(name, unused)
                 raise
+            await _warn_of_vain_edits(execution, replica.info.guid, record, result)
             refusal = None
             if update:
                 request = context_pb2.EditForRunRequest(
@@ -240,6 +246,26 @@ class RunEdits:
 
     def _ref(self, name: str) -> context_pb2.ContextRef:
         return context_pb2.ContextRef(namespace=self._namespace, name=name)
+
+
+async def _warn_of_vain_edits(execution: Execution, guid: bytes, record: EditRecord, result: JSON) -> None:
+    """Call this before the edit is sent, since others may finish its tasks at once."""
+    notes = execution.run.replay.notes
+    for root in record.roots_with_lost_changes(result):
+        notes.warn(
+            f"the function of agent.edit_context has changed a value that it had read from {root!r}. That value is a "
+            "copy, so the context doesn't have the change. Write the value back, with `set` or an assignment"
+        )
+    for board, tasks in record.opened.items():
+        with suppress(Refused):  # A lead needn't have the right to read the claims.
+            log = execution.store.calls.client.agent(claims_agent(guid, board))
+            claims = await current_claims(await log.get_state(consistency=Consistency.LINEARIZABLE), None)
+            if any(claims[task].is_finished for task in tasks & claims.keys()):
+                notes.warn(
+                    f"an edit has opened a task on the board {board!r} whose name belongs to a finished task, so "
+                    "nobody can claim it. Give a recurring task a new name each time, such as one with the date. "
+                    "`tallystick context reopen` frees a finished task"
+                )
 
 
 def _check_needs_no_key(scope: Scope, name: str, label: str) -> None:

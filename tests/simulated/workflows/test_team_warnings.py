@@ -95,3 +95,67 @@ async def test_a_tool_that_writes_to_another_agent_gets_a_warning(cluster, clien
     pitfalls.warn_once.cache_clear()
     await client.agent("ann").run(writes_in_tool, name, is_tool)
     assert ("write twice" in caplog.text) == warns
+
+
+def set_up(plan):
+    plan.board("tasks").add("t1", notes=[])
+    plan.map("facts")["sky"] = {"colours": ["blue"]}
+    plan.list("rows").append({"count": 1})
+    plan.register("goal").set({"by": "May"})
+
+
+def add_again(plan):
+    plan.board("tasks").remove("t1")
+    plan.board("tasks").add("t1")
+
+
+def write_back(plan):
+    fields = plan.board("tasks")["t1"]
+    fields["notes"].append("late")
+    plan.board("tasks").set("t1", notes=fields["notes"])
+
+
+def lose_beside_write(plan):
+    plan.board("tasks")["t1"]["notes"].append("late")
+    plan.board("tasks").set("t1", status="done")
+
+
+def lose_in_loop(plan):
+    for row in plan.list("rows"):
+        row["count"] += 1
+
+
+def change_and_return(plan):
+    colours = plan.map("facts")["sky"]["colours"]
+    colours.append("grey")
+    return colours
+
+
+EDITS = {
+    "adds again": (add_again, "belongs to a finished task"),
+    "opens again": (lambda plan: plan.board("tasks").set("t1", status="open"), "belongs to a finished task"),
+    "adds another": (lambda plan: plan.board("tasks").add("t2"), ""),
+    "writes back": (write_back, ""),
+    "returns": (change_and_return, ""),
+    "loses beside a write": (lose_beside_write, "read from 'tasks'"),
+    "loses in a loop": (lose_in_loop, "read from 'rows'"),
+    "loses in a map": (lambda plan: plan.map("facts")["sky"]["colours"].clear(), "read from 'facts'"),
+    "loses in a register": (lambda plan: plan.register("goal").value.update(by="June"), "read from 'goal'"),
+}
+
+
+@tallystick.workflow
+async def edits_after_task(agent, what):
+    await agent.edit_context("plan", set_up)
+    await (await agent.claim("plan", "tasks", "t1")).finish()
+    await agent.edit_context("plan", EDITS[what][0], key="later")
+
+
+@pytest.mark.long(keep=4)
+@pytest.mark.parametrize("what", EDITS)
+@simulated(contexts=True)
+async def test_an_edit_that_has_no_effect_gives_its_run_a_warning(cluster, client, what):
+    async with client.worker(edits_after_task):
+        await (run := await client.agent("ann").start(edits_after_task, what)).result(timeout_s=60)
+    warning = EDITS[what][1]
+    assert [warning in each for each in (await run.info()).warnings] == [True] * bool(warning)

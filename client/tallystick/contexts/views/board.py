@@ -14,6 +14,7 @@ from typing import Final, cast
 
 from tallystick._rpc.repeating import if_undecided
 from tallystick.contexts.views.claims import Claim, Claims, check_task
+from tallystick.contexts.views.edit_record import RECORD, handed_out
 from tallystick.contexts.views.kinds import ADDED, REMOVED, Kind, board_tasks, task_of
 from tallystick.contexts.views.root import MapRoot, ReplicaAccess, View, read_items
 from tallystick.contexts.views.values import Value, ValueLike, check_key, child, normalise, read_value
@@ -52,13 +53,13 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         fields = self._fields(task)
         if not fields:
             raise KeyError(task)
-        return fields
+        return handed_out(self._name, fields)
 
     def __contains__(self, task: object) -> bool:
         return isinstance(task, str) and bool(self._keys(task))
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self.tasks())
+        return iter(self._tasks())
 
     def items(self) -> ItemsView[str, dict[str, Value]]:
         """Return the tasks with their fields, as they are now."""
@@ -76,11 +77,14 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
 
     def tasks(self, *, status: str | None = None) -> dict[str, dict[str, Value]]:
         """Return all tasks with their fields, sorted by name; only those with this status, if given."""
-        tasks = cast("dict[str, dict[str, Value]]", board_tasks(read_items(self._root())))
-        return {task: fields for task, fields in tasks.items() if status is None or fields.get("status") == status}
+        tasks = self._tasks().items()
+        return {task: handed_out(self._name, each) for task, each in tasks if status in (None, each.get("status"))}
 
     def add(self, task: str, **fields: ValueLike) -> None:
-        """Add a task with these fields, in one edit. Its status is `open` unless given."""
+        """Add a task with these fields, in one edit. Its status is `open` unless given.
+
+        A finished claim outlasts `remove`, so give a recurring task a new name each time, or call `reopen`.
+        """
         self.set(task, **{"status": OPEN, **fields})
 
     def set(self, task: str, **fields: ValueLike) -> None:
@@ -92,6 +96,8 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         }
         if not plain:
             return
+        if plain.get(f"{task}/status") == OPEN and (record := RECORD.get()):
+            record.opened[self._name].add(task)
         is_bare = "status" not in fields and task not in self
         with self._edit(sets=plain) as root:
             if is_bare:
@@ -174,6 +180,9 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         key = f"{what}/{self._name}/{task}"
         self._reserved[key] = True
         del self._reserved[key]
+
+    def _tasks(self) -> dict[str, dict[str, Value]]:
+        return cast("dict[str, dict[str, Value]]", board_tasks(read_items(self._root())))
 
     def _keys(self, task: str) -> list[str]:
         return self._keys_from(f"{task}/")

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, MutableSequence
 from typing import overload
 
+from tallystick.contexts.views.edit_record import handed_out
 from tallystick.contexts.views.kinds import Kind
 from tallystick.contexts.views.root import ListRoot, View, read_list
 from tallystick.contexts.views.values import Value, ValueLike, child, normalise, read_value
@@ -35,7 +36,7 @@ class ListView(View[ListRoot], MutableSequence[Value]):
         root = self._root()
         if isinstance(index, slice):
             return read_list(root)[index]
-        return read_value(root[_place(index, len(root))])
+        return handed_out(self._name, read_value(root[_place(index, len(root))]))
 
     @overload
     def __setitem__(self, index: int, value: ValueLike) -> None: ...
@@ -62,7 +63,7 @@ class ListView(View[ListRoot], MutableSequence[Value]):
         return len(self._root())
 
     def __iter__(self) -> Iterator[Value]:
-        return iter(self.items())
+        return (handed_out(self._name, each) for each in self.items())
 
     def __contains__(self, value: object) -> bool:
         return value in self.items()

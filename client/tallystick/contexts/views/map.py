@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 
+from tallystick.contexts.views.edit_record import handed_out
 from tallystick.contexts.views.kinds import Kind
 from tallystick.contexts.views.root import ABSENT, MapRoot, View, get_or_absent, read_items
 from tallystick.contexts.views.values import Value, ValueLike, check_key, child, normalise, read_value
@@ -42,7 +43,7 @@ class MapView(View[MapRoot], MutableMapping[str, Value]):
         value = get_or_absent(root, key)
         if value is ABSENT:
             raise KeyError(key)
-        return read_value(value)
+        return handed_out(self._name, read_value(value))
 
     def __setitem__(self, key: str, value: ValueLike) -> None:
         self.set_many({key: value})
@@ -73,7 +74,9 @@ class MapView(View[MapRoot], MutableMapping[str, Value]):
         """Return the values whose keys start with this path and a `/`, by the remaining key."""
         begin = f"{path}/"
         root = self._root()
-        return {key.removeprefix(begin): read_value(root[key]) for key in self._keys_from(begin)}
+        return {
+            key.removeprefix(begin): handed_out(self._name, read_value(root[key])) for key in self._keys_from(begin)
+        }
 
     def update(  # type: ignore[override]  # typeshed has one overload for each form of dict(...)
         self, *others: Mapping[str, ValueLike] | Iterable[tuple[str, ValueLike]], **items: ValueLike

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import cast
 
+from tallystick.contexts.views.edit_record import handed_out
 from tallystick.contexts.views.kinds import Kind, Slot, register_slots, register_values
 from tallystick.contexts.views.root import MapRoot, View, read_items
 from tallystick.contexts.views.values import SAFE_INT, Value, ValueLike, normalise
@@ -31,7 +32,7 @@ class RegisterView(View[MapRoot]):
     def value(self) -> Value:
         """Latest value by hybrid clock, then by writer id; the same on all replicas. None if it was never set."""
         values = self.values()
-        return values[0] if values else None
+        return handed_out(self._name, values[0]) if values else None
 
     @property
     def is_conflicted(self) -> bool:

@@ -18,6 +18,7 @@ from typing import Final, NoReturn, TypeAlias
 
 import pycrdt
 
+from tallystick.contexts.views.edit_record import RECORD
 from tallystick.errors import Invalid, Reason
 
 Value: TypeAlias = "dict[str, Value] | list[Value] | str | int | float | bool | bytes | None"
@@ -52,7 +53,10 @@ def normalise(value: ValueLike, path: str, *, inside: int = 0) -> Value:
     Raises:
         Invalid: `INVALID_VALUE`, `TOO_DEEP` or `TOO_LARGE`, with the `path`.
     """
-    return _ValueNormalizer().plain(value, path, inside)
+    plain = _ValueNormalizer().plain(value, path, inside)
+    if record := RECORD.get():
+        record.written.append(plain)
+    return plain
 
 
 def check_key(key: str, path: str) -> str:
