@@ -37,8 +37,8 @@ class Origin:
         run_module: the same for the run's function.
         within: the steps of other functions for which `done()` had said no before, as `FUNCTION:STEP,...` in digests.
         outer: digests of the names of the steps that it was made in, with commas between them.
-        effect, identified_by, identity, given, tool_input: as in `Call`. Each call of a framework's loop has the
-            identity `KEY/INPUT`, with the digests of that loop's key and count, and of its input.
+        effect, identified_by, identity, given, tool_input, owner: as in `Call`. Each call of a framework's loop has
+            the identity `KEY/INPUT`, with the digests of that loop's key and count, and of its input.
         outer_done: for an effect inside a step that follows a "no" of `done()`, that step's `MADE_FOR/SITE/WITHIN`.
         classes, run_classes: the classes in the arguments of the step and of a plain run; see `identity.classes_in`.
         in_handler: "1" for an effect that was made while an exception was being handled.
@@ -63,6 +63,7 @@ class Origin:
     tool_input: str = ""
     turn_input: str = ""
     left: str = ""
+    owner: str = ""
 
     @property
     def scope_id(self) -> str:

@@ -310,6 +310,8 @@ class Replay:
                 await self._look_up(call)
                 if call.given and call.has_outcome:  # A later read would let other results overtake this one.
                     await self.divergence.mix_ups.with_arguments(call)
+                if call.owner:
+                    await self.divergence.mix_ups.check_owner(call)
             if self.divergence.lost_tasks:
                 self.divergence.lost_tasks.check(call)
             for each in call.contestants:
@@ -489,7 +491,7 @@ class Replay:
         effect = call.effect, call.identified_by, call.identity, outer_done
         in_handler = "1" if call.effect and caller.handling is not None else ""
         inputs = call.given, call.tool_input, call.step.step.turn_input if call.step else ""
-        origin = Origin(*place, *effect, classes, self._classes, in_handler, *inputs, caller.left)
+        origin = Origin(*place, *effect, classes, self._classes, in_handler, *inputs, caller.left, call.owner)
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
         wait = wait or scope.counts.next(f"{call.digest}:{count}")
@@ -631,7 +633,7 @@ class Replay:
                     repeats=repeats,
                     arguments=step_call.to_record() if keeps_arguments else None,
                     change=(lambda: changes) if has_state else None,
-                    cause="" if step.once_per else call.cause,
+                    cause=Origin(owner=call.owner).cause if step.once_per else call.cause,
                     # The answer to a begin has the key, and shows whether the state in memory is still the newest.
                     # A replay has to know that a tool has begun, since a guardrail may now refuse it.
                     may_defer=not (step.once_per or step.takes_key or has_state or step.is_tool or call.needs_origin),

@@ -30,6 +30,7 @@ from tallystick.runs.identity import (
     module_name,
     twin_modules,
 )
+from tallystick.runs.implicit_inputs import owner_digest
 from tallystick.runs.once_per import OnceSteps, make_with_first_arguments
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp, exit_as_error
@@ -186,6 +187,7 @@ class Run:
         describe = self._once.describe if step.once_per else self.describe
         with self._alone(caller.scope, step.label) if step.identified_by == () else nullcontext():
             call = describe(caller, step_call)
+            call.owner = owner_digest(step_call.owner, step.function)
             call.is_limited = step.retry.limit is not None
             with self._comparing_closures(call, step.function):
                 return await replay.call(call, make)

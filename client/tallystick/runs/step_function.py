@@ -24,6 +24,7 @@ from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.forks import EndingForks
 from tallystick.runs.identity import ONCE_PER, STEP_LABELS, check_label, function_name, once_name, stored_label
+from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.retry import GiveUp, RetryPolicy
 
@@ -278,10 +279,12 @@ class StepCall:
 
     @contextmanager
     def _watching_changes(self) -> Iterator[None]:
-        """Warn if the step changes its object or an argument, which its kept result will not do."""
+        """Warn if the step changes its object, an argument or a captured variable, since a replay won't do that."""
         owner = self.owner
         before = {} if owner is None else pitfalls.plain_fields(owner)
+        variables = CapturedVariables([self.step.function])
         yield
+        variables.warn_if_changed(f"step {self.step.label}")
         fields = [] if owner is None else pitfalls.differing(before, pitfalls.plain_fields(owner))
         changed = [f"self.{name}" for name in fields]
         for name, given in self.given.items():

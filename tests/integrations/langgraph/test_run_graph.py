@@ -470,6 +470,20 @@ def test_a_strict_run_is_held_before_its_graph_continues_without_a_change_to_the
     simulate(scenario)
 
 
+def test_a_node_that_changes_a_captured_variable_gets_a_warning(caplog):
+    @tallystick.workflow
+    async def fills_trolley(agent):
+        trolley = []
+
+        async def add(_state):
+            trolley.append("book")
+
+        await run_graph(agent, StateGraph(MessagesState).add_sequence([add]).add_edge(START, "add").compile(), {})
+
+    simulate(lambda _cluster, client: client.agent("ann").run(fills_trolley))
+    assert "variable trolley has changed during a graph's task" in caplog.text
+
+
 def test_a_replay_fails_if_its_output_was_removed():
     async def scenario(_cluster, client):
         async with client.worker(two_turns):

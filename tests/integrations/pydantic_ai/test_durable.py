@@ -400,6 +400,19 @@ def test_a_tool_that_changes_the_dependencies_gets_a_warning(caplog):
     assert "changed during the tool 'log_in'" in caplog.text
 
 
+def test_a_tool_that_changes_a_captured_variable_gets_a_warning(caplog):
+    async def body(_):
+        cart = []
+
+        async def add_tea() -> None:
+            cart.append("tea")
+
+        await caller_of(add_tea).run("go")
+
+    execute(body)
+    assert "variable cart has changed during the tool 'add_tea'" in caplog.text
+
+
 class Basket:
     def __init__(self):
         self._items = []

@@ -1,4 +1,4 @@
-"""Describe the context or dependencies of an agent, and notice that a replay has lost a tool's change to them.
+"""Notice that a replay has lost a tool's change to the context or dependencies of an agent.
 
 They may contain secrets and connections, so only digests of them are stored, and a change can't be restored.
 """
@@ -11,21 +11,15 @@ import sysconfig
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import fields, is_dataclass
-from datetime import date
-from enum import Enum
 from functools import cached_property
 from itertools import islice
-from numbers import Number
-from pathlib import PurePath
-from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, cast
-from uuid import UUID
 
 from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.outline import OUTLINED_VALUES, SCALARS, is_record
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN
@@ -39,9 +33,7 @@ _WARNING: Final = (
     "the agent's context or dependencies have changed during {}. A replay skips what has finished, so that change is "
     "gone after an approval or a restart. Return the data, or write it to the state"
 )
-_OUTLINED_VALUES: Final = 2000
 _LIBRARIES: Final = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
-_SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)
 
 
 class Snapshot(NamedTuple):
@@ -112,23 +104,6 @@ async def check_context(scope: Scope, label: str, context: object) -> None:
             await scope.run.replay.lost_changes.check(call, context)
 
 
-def outline(context: object) -> list[str]:
-    """Describe the plain data in an agent's context or dependencies, from the top down. Connections aren't entered."""
-    values, found = [getattr(context, "__dict__", context)], []
-    for value in values:
-        data = getattr(value, "__dict__", value) if _is_record(value) else value
-        if is_dataclass(data):  # It has slots.
-            data = [getattr(data, each.name, None) for each in fields(data)]
-        if isinstance(data, dict | list | tuple | set | deque):
-            found.append(f"{len(data)} items")
-            if not isinstance(data, set):  # Its order differs between processes.
-                parts = data.items() if isinstance(data, dict) else data
-                values.extend(islice(parts, _OUTLINED_VALUES - len(values)))
-        else:
-            found.append(str(data) if isinstance(data, _SCALARS) else type(data).__name__)
-    return found
-
-
 def _digest(context: object, own_package: str, *, is_whole: bool) -> str:
     """Unlike `outline`, leave out None and the objects that aren't entered, so that a lazy client is no change."""
     values: list[tuple[str, object, int]] = [("", context, int(is_whole))]
@@ -136,17 +111,17 @@ def _digest(context: object, own_package: str, *, is_whole: bool) -> str:
     for path, value, objects_left in values:
         parts: Iterable[tuple[object, object]] = ()
         is_object = False
-        if isinstance(value, _SCALARS):
+        if isinstance(value, SCALARS):
             found.append((path, str(value)))
         elif isinstance(value, dict | list | tuple | set | deque):
             found.append((path, len(value)))
             if not isinstance(value, set):
                 parts = enumerate(value.items() if isinstance(value, dict) else value)
-        elif _is_record(value) or value is context:
+        elif is_record(value) or value is context:
             parts = _attributes(value, with_private=is_whole)
         elif is_object := objects_left > 0:
             parts = _attributes(value, with_private=not _is_of_library(type(value).__module__, own_package))
-        inner = islice(parts, _OUTLINED_VALUES - len(values))
+        inner = islice(parts, OUTLINED_VALUES - len(values))
         values += [(f"{path}/{name}", each, objects_left - is_object) for name, each in inner]
     return digest_of(repr(found))
 
@@ -166,7 +141,3 @@ def _is_of_library(module: str, own_package: str) -> bool:
         return False
     path = getattr(sys.modules.get(module), "__file__", None)
     return path.startswith(_LIBRARIES) if path else module != "__main__"
-
-
-def _is_record(value: object) -> bool:
-    return is_dataclass(value) or isinstance(value, BaseModel | SimpleNamespace)

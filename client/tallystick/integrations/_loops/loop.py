@@ -19,8 +19,9 @@ from weakref import WeakKeyDictionary, WeakSet
 from tallystick._blocking.portal import BorrowedPortal
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
+from tallystick._model.outline import outline
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.agent_context import check_context, outline
+from tallystick.integrations._loops.agent_context import check_context
 from tallystick.integrations._loops.approved_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations._loops.call_names import first_call_name, place_digest
 from tallystick.integrations._loops.changes import (

@@ -10,6 +10,7 @@ from tallystick._model.json import JSON
 from tallystick.integrations._loops.agent_context import find_change, snapshot
 from tallystick.integrations._loops.missed_answers import has_open_question
 from tallystick.runs.current import CURRENT
+from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_clock import StepClock
 
@@ -31,15 +32,17 @@ class _PermitWatch(StepClock):
 
 
 @contextmanager
-def checked_tool(name: str, context: object, timeout_s: float | None) -> Iterator[dict[str, JSON]]:
-    """Warn if the agent's context changes during a tool, or if the framework's timeout counts one of its waits.
+def checked_tool(name: str, function: object, context: object, timeout_s: float | None) -> Iterator[dict[str, JSON]]:
+    """Warn if a tool changes the agent's context or a captured variable, or if a framework's timeout counts its waits.
 
     The caller stores the yielded dict with the tool's result, for `check_skipped`.
     """
     scope, found = cast("Scope", CURRENT.get()), dict[str, JSON]()
     before, began_s = snapshot(context, scope), scope.run.loop.time()
     scope.clock = watch = _PermitWatch(scope.clock)
+    variables = CapturedVariables([function])
     yield found
+    variables.warn_if_changed(f"the tool {name!r}")
     found |= find_change(scope, f"the tool {name!r}", context, before)
     is_late = timeout_s is not None and scope.run.loop.time() >= began_s + timeout_s
     if is_late and ((asks := has_open_question(scope)) or watch.has_waited):

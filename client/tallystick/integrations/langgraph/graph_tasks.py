@@ -28,9 +28,9 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from pydantic_core import to_jsonable_python
 
 from tallystick._model.digests import digest_of
+from tallystick._model.outline import outline
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.errors import Invalid, QuotaExceeded, TallystickError
-from tallystick.integrations._loops.agent_context import outline
 from tallystick.integrations._loops.cut_calls import (
     PartialUsage,
     note_ended_call,

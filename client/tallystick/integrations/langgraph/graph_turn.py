@@ -7,6 +7,7 @@ interrupted, and the questions are asked between those steps. The turn's checkpo
 from __future__ import annotations
 
 import asyncio
+import inspect
 import itertools
 import math
 from collections import Counter
@@ -26,11 +27,12 @@ from langgraph.types import CachePolicy, Command, Interrupt, StateSnapshot
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.outline import outline
 from tallystick._model.question_names import YES_AND_NO
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
-from tallystick.integrations._loops.agent_context import check_skipped, find_change, outline, snapshot
+from tallystick.integrations._loops.agent_context import check_skipped, find_change, snapshot
 from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.errors import is_outage
@@ -79,6 +81,7 @@ from tallystick.integrations.langgraph.unfinished_turns import FINISHED, with_to
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import ASK
+from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
@@ -279,7 +282,7 @@ class _Turn:
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
         if graph.cache is None:
             self._graph.cache_policy = CachePolicy(key_func=check_task_call)
-        self._context_at_start = snapshot(context, scope)
+        self._context_at_start, self._variables = snapshot(context, scope), CapturedVariables(_functions_of(graph))
         self._stored_tasks: set[str] = set()
         self._tasks: GraphTasks | None = None
         self._checkpoints = 0
@@ -724,6 +727,7 @@ class _Turn:
     def _kept_output(self, ns: str, checkpoint_id: str, writes: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
         self._note_shape()
         self._note_context()
+        self._variables.warn_if_changed("a graph's task")
         check_secrets(self._scope.run, self._saver, writes)
         return self._tasks.continued.without_rival_edges(ns, checkpoint_id, writes) if self._tasks else writes
 
@@ -849,3 +853,12 @@ def _breakpoint_error() -> Invalid:
         "run_graph can't stop at interrupt_before or interrupt_after, since a graph passes them when it continues "
         "after a crash. Call interrupt in a node instead"
     )
+
+
+def _functions_of(graph: Any) -> list[object]:
+    """Return the functions of a graph's nodes and of the tools in them, apart from the framework's own."""
+    nodes = [each.bound for each in graph.nodes.values()]
+    tools = [tool for each in nodes for tool in getattr(each, "tools_by_name", {}).values()]
+    found = [getattr(each, name, None) for each in (*nodes, *tools) for name in ("func", "afunc", "coroutine")]
+    functions = filter(inspect.isroutine, found)
+    return [each for each in functions if not str(each.__module__).startswith(("langchain", "langgraph"))]

@@ -393,7 +393,7 @@ class DurableCopies:
         async def attempt() -> object:
             nonlocal spent
             spent = spent or Usage()
-            watched = checked_tool(tool.name, context.context, tool.timeout_seconds)
+            watched = checked_tool(tool.name, getattr(tool, "__wrapped__", None), context.context, tool.timeout_seconds)
             with tallying(context.usage, spent.add), watched as found:
                 result = await invoke()
             return result | found | ({"usage": serialize_usage(spent)} if spent.requests else {})

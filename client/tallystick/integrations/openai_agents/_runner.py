@@ -15,7 +15,7 @@ import agents
 from agents import Agent, RunConfig, Runner, RunResult, RunResultStreaming, RunState, StreamEvent, TResponseInputItem
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 
-from tallystick.integrations._loops.agent_context import outline
+from tallystick._model.outline import outline
 from tallystick.integrations._loops.ends import saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled, unsupported
 from tallystick.integrations._loops.loop import open_loop, with_inherited

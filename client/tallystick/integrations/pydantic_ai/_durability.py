@@ -47,16 +47,17 @@ from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.tools import ToolApproved, ToolDenied
-from pydantic_ai.toolsets import AbstractToolset
+from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 from pydantic_ai.usage import RunUsage
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.outline import outline
 from tallystick._util.shield import shield
 from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import TallystickError
-from tallystick.integrations._loops.agent_context import check_skipped, outline
+from tallystick.integrations._loops.agent_context import check_skipped
 from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled, is_outage, unsupported
 from tallystick.integrations._loops.late_results import ToolThreads, as_job
@@ -485,8 +486,10 @@ class _Step:
             if is_late and isinstance(params, durable.DynamicToolsetCallToolParams) and params.tool_def and loop.scope:
                 check_unknown_defaults(loop.scope, params.name, chosen, params.tool_def.parameters_json_schema)
             spent = RunUsage()
-            watched: Any = checked_tool(params.name, ctx.deps, _timeout_s(params)) if is_tool else nullcontext()
-            if isinstance(kind, durable.ModelRequestId):
+            watched: Any = nullcontext()
+            if is_tool:
+                watched = checked_tool(params.name, _function_of(params), ctx.deps, _timeout_s(params))
+            elif isinstance(kind, durable.ModelRequestId):
                 watched = counted_if_cut(ctx.model.model_name, options)
             try:
                 with (
@@ -628,6 +631,13 @@ def _timeout_s(params: object) -> float | None:
     return getattr(getattr(tool, "tool_def", None), "timeout", None) or getattr(
         getattr(tool, "toolset", None), "timeout", None
     )
+
+
+def _function_of(params: Any) -> object:
+    """Return the function of a tool in a `FunctionToolset`, and None for other tools."""
+    toolset = getattr(getattr(params, "tool", None), "toolset", None)
+    tool = toolset.tools.get(params.name) if isinstance(toolset, FunctionToolset) else None
+    return tool and tool.function
 
 
 def _is_blocking(params: object) -> bool:

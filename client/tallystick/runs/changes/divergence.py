@@ -62,6 +62,10 @@ _DISPLACED: Final = (
     " more often than before, and an earlier call has got a result that was stored for other arguments. If a call was "
     "inserted, it hasn't been made, and this one is the stored call"
 )
+_OF_OTHER_OBJECT: Final = (
+    " for an object or closure whose stored call has gone to another one, since `self` and captured variables don't "
+    "identify a call. That other call hasn't been made"
+)
 _SHIFTED: Final = (
     "step {} runs again, and its call of {} has got a result that was stored for other arguments, since such calls are "
     "only counted. If the step loops over items, check their results, and name the item in identified_by"
@@ -463,6 +467,8 @@ def _difference(call: Call, stored: StoredCall) -> tuple[str, str]:
         return " for another value of its once_per than before, such as an id from a tool's default_factory", ""
     if stored.lasting and (call.once_per is not None or stored.label != call.label):
         return f", which may be its stored call of {stored.label} with another name or another once_per", ""
+    if call.owner and call.owner == stored.origin.owner and call_parts(stored.name)[1] == call.digest:
+        return _OF_OTHER_OBJECT, ""
     if call.given and stored.origin.given and call_parts(stored.name)[1] == call.digest:
         return _MIXED_UP if call.given == stored.origin.given else _DISPLACED, ""
     if call.label == EDIT_CONTEXT and call.given and stored.origin.given:

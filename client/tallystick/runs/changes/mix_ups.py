@@ -1,7 +1,8 @@
 """Notice that a call has got the stored result of another, because `identified_by` makes them equal.
 
 Equal calls are counted, so an inserted one takes the result of the next, and the last one is made again. The digest of
-all arguments, which is stored with each call, shows that.
+all arguments, which is stored with each call, shows that. Calls of one method on different objects are equal too, and
+so are those of closures. For these, `Call.owner` shows it.
 """
 
 from __future__ import annotations
@@ -13,10 +14,15 @@ from typing import Final
 from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origins
 from tallystick.runs.identity import EDIT_CONTEXT, EVENT_WAITS, call_name
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
 _COMPARED: Final = 100
+_OTHER_OWNER: Final = (
+    "step {} has got a call that was stored while its `self` or its captured variables had other values. Those don't "
+    "identify a call. If they say whom the call is for, this call hasn't been made, so make that value {}"
+)
 
 
 class MixUps:
@@ -32,6 +38,25 @@ class MixUps:
         self.has_waited = False
         self._stored, self._origins = stored, origins
         self._highest_counts: dict[tuple[Scope, str], int] = {}
+        self._own_calls: dict[str, StoredCall] = {}
+        """By the name of a new call, the stored call of the same owner, which another one has got."""
+        self._of_other_owners: dict[str, dict[str, StoredCall]] = {}
+        """By their digests and then their owners, the stored calls whose results have gone to other owners."""
+
+    async def check_owner(self, call: Call) -> None:
+        """Warn if a call gets what was stored for another object or closure. Other settings look the same."""
+        if call.once_per:
+            ended_seq = call.found.ended_seq if call.found and call.found.is_completed else 0
+            if ended_seq and (await self._origins.at(ended_seq)).owner not in ("", call.owner):
+                call.caller.scope.run.warn(_OTHER_OWNER.format(call.label, "an argument in once_per"))
+        elif stored := self._stored.get(call.name):
+            await self._stored.read_origins(call.label)
+            if stored.origin.owner not in ("", call.owner):
+                self._of_other_owners.setdefault(call.digest, {})[stored.origin.owner] = stored
+                warn_once(_OTHER_OWNER.format(call.label, "an argument"))
+        elif own := self._of_other_owners.pop(call.digest, {}).get(call.owner):
+            # Later calls don't count, since a counter that the step raises passes through its stored values again.
+            self._own_calls[call.name] = own
 
     async def with_arguments(self, call: Call) -> dict[int, StoredCall]:
         """If `identified_by` makes several calls equal, return the stored ones that had all arguments of this one."""
@@ -74,6 +99,8 @@ class MixUps:
 
     async def before(self, call: Call) -> list[StoredCall]:
         """For a new call, return the stored ones that may be its own, though other calls have got their results."""
+        if own := self._own_calls.get(call.name):
+            return [own]
         return await self._taken_by_others(call) or await self._displaced(call)
 
     async def _displaced(self, call: Call) -> list[StoredCall]:

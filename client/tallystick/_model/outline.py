@@ -1,0 +1,41 @@
+"""Describe the plain data in any object, at a bounded cost, so that two descriptions can be compared."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import fields, is_dataclass
+from datetime import date
+from enum import Enum
+from itertools import islice
+from numbers import Number
+from pathlib import PurePath
+from types import SimpleNamespace
+from typing import Final
+from uuid import UUID
+
+from tallystick._model.conversion import is_model
+
+OUTLINED_VALUES: Final = 2000
+SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)
+
+
+def outline(root: object, limit: int = OUTLINED_VALUES) -> list[str]:
+    """Describe an object's data from the top down, with at most `limit` values. Connections in it aren't entered."""
+    values, found = [getattr(root, "__dict__", root)], []
+    for value in values:
+        data = getattr(value, "__dict__", value) if is_record(value) else value
+        if is_dataclass(data):  # It has slots.
+            data = [getattr(data, each.name, None) for each in fields(data)]
+        if isinstance(data, dict | list | tuple | set | deque):
+            found.append(f"{len(data)} items")
+            if not isinstance(data, set):  # Its order differs between processes.
+                parts = data.items() if isinstance(data, dict) else data
+                values.extend(islice(parts, limit - len(values)))
+        else:
+            found.append(str(data) if isinstance(data, SCALARS) else type(data).__name__)
+    return found
+
+
+def is_record(value: object) -> bool:
+    """Return whether a value is a dataclass, a Pydantic model or a namespace."""
+    return is_dataclass(value) or is_model(value) or isinstance(value, SimpleNamespace)

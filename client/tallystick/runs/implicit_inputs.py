@@ -1,0 +1,58 @@
+"""What a step or a tool gets beside its arguments: the fields of its object, and the variables that it has captured.
+
+A replay neither finds a call by them nor repeats a change to them, so it can only notice that they differ.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+from tallystick._inspection.closures import captured
+from tallystick._model.digests import digest_of
+from tallystick._model.outline import SCALARS, outline
+from tallystick.runs.pitfalls import attribute_names, differing, warn_once
+
+_WATCHED_VALUES: Final = 200
+"""A change is noticed in this many values of a variable, and in the lengths of those that are containers."""
+
+
+def owner_digest(owner: object, function: Any) -> str:
+    """Return a digest of the names and ids among these inputs, or "" if there are none.
+
+    Containers and private fields are left out, since they are mostly caches.
+    """
+    values = captured(inspect.unwrap(function))
+    if owner is not None:
+        values |= {f"self.{name}": getattr(owner, name, None) for name in attribute_names(owner) if name[0] != "_"}
+    scalars = {name: ascii(str(value)) for name, value in values.items() if isinstance(value, SCALARS)}
+    return digest_of({**scalars}) if scalars else ""
+
+
+class CapturedVariables:
+    """Remembers what some functions have captured, so that `warn_if_changed` can compare it later."""
+
+    def __init__(self, functions: Iterable[Any]) -> None:
+        self._functions = [each for each in map(inspect.unwrap, functions) if captured(each)]
+        self._before = list(map(_outlines, self._functions))
+
+    def warn_if_changed(self, during: str) -> None:
+        """Log the variables that differ now. `during` describes the work that has run in between."""
+        for function, before in zip(self._functions, self._before, strict=True):
+            after = _outlines(function)
+            if changed := [name for name in differing(before, after) if name in before]:
+                warn_once(
+                    f"the captured variable {', '.join(changed)} has changed during {during}. A replay skips what has "
+                    "finished, so that change is gone after a long wait or a restart. If the run relies on it, return "
+                    "the value or write it to the state"
+                )
+
+
+def _outlines(function: object) -> dict[str, str]:
+    found = {}
+    for name, value in captured(function).items():
+        with suppress(RuntimeError):  # Another thread is changing it.
+            found[name] = repr(outline([value], _WATCHED_VALUES))
+    return found

@@ -1,0 +1,127 @@
+"""A step's object and its captured variables don't identify a call, and a replay doesn't repeat changes to them."""
+
+import pytest
+
+import tallystick
+from tallystick.runs.pitfalls import warn_once
+from tests.simulated.workflows.harness import happened, simulated
+from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.test_replaced_steps import prompt, sent, waiting
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings():
+    warn_once.cache_clear()
+
+
+class Account:
+    def __init__(self, name):
+        self.name, self._connection, self.seen = name, len(happened), [*happened]
+
+    @tallystick.step
+    async def pay(self, *, effect_key):
+        happened.append(self.name)
+
+    @tallystick.step(name="bill-account", once_per="month")
+    async def bill(self, month, *, effect_key):
+        happened.append(self.name)
+
+
+def payer(name):
+    @tallystick.step
+    async def pay(*, effect_key):
+        happened.append(name)
+
+    return pay
+
+
+@tallystick.workflow(strict=True)
+async def pays(agent, how, later):
+    for name in "b" if prompt() == "old prompt" else later:
+        await (Account(name).pay if how == "method" else payer(name))()
+    await agent.receive()
+
+
+@pytest.mark.long(keep=3)
+@pytest.mark.parametrize("how", ["method", "closure"])
+@pytest.mark.parametrize(("later", "paid"), [("ab", ["b"]), ("a", ["b"]), ("ba", ["b", "a"])])
+@simulated()
+async def test_a_deploy_does_not_silently_give_one_object_the_call_of_another(
+    cluster, client, caplog, how, later, paid
+):
+    async with client.worker(pays):
+        run = await waiting(client, pays, how, later)
+        happened.append("new prompt")
+        assert bool((await client.check_runs(pays))[0].may_repeat) == (later == "ab")
+        await client.agent("a").send("thanks")
+        if later == "ab":
+            assert "whose stored call has gone to another one" in (await is_held(run)).detail
+        else:
+            await run.result(timeout_s=600)
+    assert sent() == paid
+    assert ("had other values" in caplog.text) == (later != "ba")
+
+
+class Counter:
+    calls = 0
+
+    @tallystick.step
+    async def pay(self, *, effect_key):
+        self.calls += 1
+        happened.append("paid")
+
+
+@tallystick.workflow(strict=True)
+async def counts(agent):
+    counter = Counter()
+    for _ in range(2):
+        for _ in range(3):
+            await counter.pay()
+        await agent.sleep(60)
+
+
+@simulated()
+async def test_a_counter_in_the_object_holds_no_run(cluster, client):
+    await client.agent("a").run(counts)
+    assert happened == ["paid"] * 6
+
+
+@tallystick.workflow
+async def bills(agent, name):
+    await Account(name).bill("January")
+
+
+@pytest.mark.parametrize("name", ["ann", "bob"])
+@simulated()
+async def test_a_later_run_warns_if_once_per_gives_it_the_call_of_another_object(cluster, client, name):
+    async with client.worker(bills):
+        for each in ("ann", name):
+            await (run := await client.agent("a").start(bills, each)).result(timeout_s=60)
+    assert happened == ["ann"]
+    assert ["an argument in once_per" in each for each in (await run.info()).warnings] == [True] * (name == "bob")
+
+
+@tallystick.workflow
+async def shops(agent, how):
+    cart, total = {"items": ["tea"]}, 0
+
+    @tallystick.step
+    async def add():
+        nonlocal total
+        if how == "cart":
+            cart["items"].append("book")
+        elif how == "total":
+            total += 5
+        return await agent.get_state()
+
+    await add()
+
+
+@pytest.mark.parametrize("how", ["cart", "total", "nothing"])
+@simulated()
+async def test_the_worker_logs_that_a_step_has_changed_a_captured_variable(cluster, client, caplog, how):
+    await client.agent("a").run(shops, how)
+    logged = [each.message.split(" has changed")[0] for each in caplog.records if "captured variable" in each.message]
+    assert logged == [f"the captured variable {how}"] * (how != "nothing")
