@@ -485,6 +485,19 @@ def test_the_model_sees_aliases_and_hooks_get_a_warning(caplog):
     assert "hooks get the result of the tool 'find'" in caplog.text
 
 
+@pytest.mark.parametrize("value", [{"signature": b"abc"}, [b"\x89PNG\xff"]])
+def test_the_model_sees_bytes_as_it_does_outside_a_run(value):
+    async def fetch():
+        return value
+
+    async def echo(messages, _info):
+        last = messages[-1].parts[0]
+        return ModelResponse([TextPart(last.model_response_str()) if len(messages) > 1 else ToolCallPart("fetch")])
+
+    bot = Agent(FunctionModel(echo), name="bot", tools=[fetch], capabilities=[TallystickDurability(stream=False)])
+    assert execute(lambda _: answer(bot)) == asyncio.run(answer(bot))
+
+
 def test_a_tool_that_waits_saves_a_conversation_once():
     async def body(agent):
         async def delegate() -> int:

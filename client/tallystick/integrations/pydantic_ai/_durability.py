@@ -15,7 +15,7 @@ from itertools import takewhile
 from typing import Any, Final, cast
 from weakref import WeakSet
 
-from pydantic import TypeAdapter
+from pydantic import ConfigDict, TypeAdapter
 from pydantic_ai import (
     Agent,
     AgentRunResult,
@@ -101,7 +101,6 @@ _FAILED_KINDS: Final = ("model_retry", "validation_error")
 """The outcomes of a tool that count toward its `retries`. If they end the turn, the run's retry calls it again."""
 _USAGE: Final = TypeAdapter(RunUsage)
 _REORDERED: Final[WeakSet[object]] = WeakSet()
-_adapter: Final[Any] = cache(TypeAdapter)
 
 
 @dataclass
@@ -517,15 +516,14 @@ class _Step:
                     if not kind.streaming:
                         loop.emit(reply.text or "")
             with _naming_tool(params.name) if is_tool else nullcontext():
-                dumped: Any = codec.dump(result)
+                has_result = is_tool and hasattr(result, "result")
+                dumped: Any = _dump_as_shown(result) if has_result else codec.dump(result)
             if is_tool:
                 dumped |= found
                 if dumped["kind"] in _FAILED_KINDS:
                     forget_behind_result(cast("Scope", CURRENT.get()))
-            if is_tool and "result" in dumped:  # The model sees aliases, which the codec drops.
-                dumped["result"] = _adapter(type(result)).dump_python(result, mode="json", by_alias=True)["result"]
-                if has_tool_hooks(ctx) and repr(codec.load(dumped).result) != repr(result.result):
-                    warn_once(HOOK_WARNING.format(params.name))
+            if has_result and has_tool_hooks(ctx) and repr(codec.load(dumped).result) != repr(result.result):
+                warn_once(HOOK_WARNING.format(params.name))
             return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
 
         keep, blocks = partial(_keep_outcome, _RUNNING.get(), ctx, codec) if is_tool else None, _is_blocking(params)
@@ -565,6 +563,18 @@ class _Step:
         if is_tool and stored["kind"] in _FAILED_KINDS and ctx.last_attempt:
             await loop.parallel_tools.hold_back(cast("Scope", CURRENT.get()), ModelRetry(""))
         return result
+
+
+def _dump_as_shown(outcome: object) -> dict[str, Any]:
+    """Return a tool's outcome as JSON. Unlike the codec, keep the aliases and the Base64 that a model sees."""
+    dump = partial(_list_adapter(type(outcome)).dump_python, [outcome], mode="json")
+    return {**dump()[0], "result": dump(by_alias=True)[0]["result"]}
+
+
+@cache
+def _list_adapter(kind: Any) -> TypeAdapter[Any]:
+    """Pydantic takes no settings for a dataclass itself."""
+    return TypeAdapter(list[kind], config=ConfigDict(ser_json_bytes="base64"))
 
 
 @contextmanager
