@@ -13,6 +13,7 @@ from tallystick._model.json import check_text, to_time
 from tallystick._model.limit import Limit, PermitInfo
 from tallystick._model.step_names import readable_name
 from tallystick.runs.call import Call
+from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.limits.limit_block import BLOCK
 from tallystick.runs.limits.permits import Look, Permit, Permits, listed
 from tallystick.runs.pitfalls import warn_once
@@ -122,7 +123,7 @@ class WorkflowPermits(Permits):
 
     def _has_lost_lease(self) -> bool:
         is_orderly = self._suspension.suspending is not None or self._suspension.is_handed_back or self._run.has_ended
-        return not (self._writer.fence.is_held or is_orderly)
+        return not (self._writer.fence.is_held or is_orderly or is_dry_run())
 
     def _open_job(self, permit: Permit) -> Future[object] | None:
         of_borrower = self._open_job(permit.borrower) if permit.borrower else None

@@ -179,3 +179,17 @@ async def test_a_tool_call_that_was_only_held_leaves_no_warning(cluster, client)
     async with client.worker(deployed, strict=True):
         await run.result(timeout_s=1000)
     assert (await run.info()).warnings == ()
+
+
+@tallystick.workflow
+async def waits_in_block(agent):
+    async with agent.limit(tallystick.Limit("kept while waiting", concurrency=1)):
+        await agent.ask("Merge?")
+
+
+@simulated()
+async def test_a_check_does_not_report_a_lost_permit(cluster, client, caplog):
+    async with client.worker(waits_in_block):
+        await has_status(await client.agent("a").start(waits_in_block), "waiting")
+        assert len(await client.check_runs(waits_in_block)) == 1
+    assert "ended by force" not in caplog.text
