@@ -2289,7 +2289,8 @@ class SyncAgent:
             key: Identifies this edit in a replay, in place of a lambda's text and the values that were captured. The
                 name of a function still counts. Each lambda needs its own key, and so does each edit in a step, tool
                 or graph node. A retry doesn't take a different edit of its error handler for its own. The
-                captured values include the public attributes of an object, but not those of further objects in it.
+                captured values include the public attributes of an object, but not those of further objects in it. If
+                a step runs again and its edit has other values, the earlier edit stays, and the run gets a warning.
 
         Raises:
             Invalid: The call is not made in a workflow of this agent or lacks a needed key, the function changes a

@@ -109,7 +109,8 @@ async def test_other_values_repeat_no_edit_that_has_a_key(cluster, client):
     async with client.worker(edits_with_changing_values):
         run = await client.agent("ann").start(edits_with_changing_values)
         assert await run.result() == [0, 1]
-    assert not (await run.info()).warnings
+    (warning,) = (await run.info()).warnings  # The workflow's own edit gets none.
+    assert "answer_and_edit runs again" in warning
 
 
 @tallystick.workflow
@@ -346,6 +347,28 @@ async def reads_in_step(agent):
 async def test_each_attempt_at_a_step_reads_again(cluster, client):
     await client.create_context("plan")
     assert await client.agent("ann").run(reads_in_step) == {"items": [1]}
+
+
+@tallystick.workflow
+async def edits_in_two_attempts(agent, items):
+    @tallystick.step(attempts=2)
+    async def add_next():
+        happened.append("attempt")
+        await agent.edit_context("plan", partial(add_item, items[len(happened) - 1]), key="next")
+        if len(happened) == 1:
+            raise ConnectionError
+
+    await add_next()
+    return await agent.read_context("plan")
+
+
+@pytest.mark.parametrize("second", [1, 2])
+@simulated(contexts=True)
+async def test_a_step_warns_if_its_next_attempt_brings_other_values_to_an_edit(cluster, client, second):
+    async with client.worker(edits_in_two_attempts):
+        run = await client.agent("ann").start(edits_in_two_attempts, [1, second])
+        assert await run.result(timeout_s=60) == {"items": [1]}
+    assert ["keeps the earlier edit" in each for each in (await run.info()).warnings] == [True] * (second == 2)
 
 
 @tallystick.workflow

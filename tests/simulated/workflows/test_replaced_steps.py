@@ -650,6 +650,45 @@ async def test_only_counted_calls_mind_the_order_of_their_items(cluster, client,
     assert ["stored result of another" in each for each in (await run.info()).warnings] == [True] * is_counted
 
 
+@tallystick.workflow(strict=True)
+async def answers_customers(agent, later, shows_prompt):
+    for name in "abc" if prompt() == "old prompt" else later:
+        await write_next(f"{name} {prompt() * shows_prompt}")
+    await agent.sleep(60)
+
+
+@pytest.mark.parametrize(
+    ("later", "shows_prompt", "warns"),
+    [("bc", False, True), ("bc", True, True), ("ab", False, False), ("abc", True, False)],
+)
+@simulated()
+async def test_a_run_warns_if_a_removed_item_shifts_its_counted_calls(cluster, client, later, shows_prompt, warns):
+    async with client.worker(answers_customers):
+        run = await waiting(client, answers_customers, later, shows_prompt)
+        happened.append("new prompt")
+        await run.result(timeout_s=600)
+    assert ["result of another" in each for each in (await run.info()).warnings] == [True] * warns
+
+
+@tallystick.step(attempts=2)
+async def sends_each_draft(agent_name):
+    happened.append("drafted")
+    await tallystick.current_run().client.agent(agent_name).send(f"draft {len(happened)}")
+    raise ConnectionError
+
+
+@tallystick.workflow(strict=True)
+async def drafts_in_step(agent):
+    await sends_each_draft("b")
+
+
+@simulated()
+async def test_a_hold_in_a_later_attempt_names_the_step_that_runs_again(cluster, client):
+    async with client.worker(drafts_in_step):
+        detail = (await is_held(await client.agent("a").start(drafts_in_step))).detail
+    assert "sends_each_draft, which runs again" in detail
+
+
 @tallystick.step(attempts=2)
 async def sweep(reads_again):
     for name in "b" if happened and reads_again else "ab":

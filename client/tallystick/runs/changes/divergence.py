@@ -55,8 +55,8 @@ NOT_CALLED: Final = (
     "Otherwise, make that effect by hand, and add the argument that differs to {option}"
 )
 _MIXED_UP: Final = (
-    " in another order or more often than before, and no key or identified_by distinguishes those calls. One of them "
-    "has got the stored result of another instead of being made"
+    " in another order, or more or less often than before, and no key or identified_by distinguishes those calls. One "
+    "of them has got the stored result of another instead of being made"
 )
 _DISPLACED: Final = (
     " more often than before, and an earlier call has got a result that was stored for other arguments. If a call was "
@@ -73,6 +73,14 @@ _SHIFTED: Final = (
 _LATER_EDIT: Final = (
     "it hasn't made an edit of a context, because one with the same key and other values was made before its last "
     "wait. If a deploy has removed that earlier edit, make the later one by hand. Give each edit its own key"
+)
+_OTHER_EDIT: Final = (
+    "step {} runs again, and its edit of a context has other values than the one that it has made with that key. The "
+    "context keeps the earlier edit, so check it. Name the item in the key, or make the edit after the step"
+)
+_LEFT_OVER: Final = (
+    "this run has called {} less often than before a deploy, and with other arguments. Only their order distinguishes "
+    "those calls, so check whether one item has got the result of another, and name the item in identified_by"
 )
 _OF_REPLACED_TURN: Final = (
     "`repeat` has replaced a turn, but the call of {} that had followed it hasn't been made again with its new values. "
@@ -250,6 +258,8 @@ class Divergence:
         elif stored and not self.follows_failure(stored) and await self.mix_ups.has_shifted_in_step(call, stored):
             if (found := await self._log.find(call.name)) and found.is_completed:
                 self._warn_of_mix_up(call, stored, _SHIFTED.format(function_in(scope.inside), call.label))
+        elif stored and not call.is_kept and await self.mix_ups.is_other_edit_in_step(call, stored):
+            self._notes.warn(_OTHER_EDIT.format(function_in(scope.inside)))
         elif stored and not call.is_kept and await self.mix_ups.is_later_edit(call, stored):
             self._warn_of_mix_up(call, stored, _LATER_EDIT)
         elif stored and scope.run.replay.retries and call.given and not call.is_kept and call.caller.handling is None:
@@ -307,6 +317,10 @@ class Divergence:
             )
             logger.warning("%s", warning)
             self._notes.add_warning(left[0].id, warning)
+        if not (is_cancelled or self.mixed_up):
+            for each in await self.mix_ups.left_over([each for each in unasked if not self.follows_failure(each)]):
+                self._notes.warn(_LEFT_OVER.format(each.label))
+                self.mixed_up.append(each)
         if left or self.mixed_up:
             await self._notes.write()
 
@@ -349,7 +363,13 @@ class Divergence:
         difference, hint = _difference(call, passed[0])
         problem = f"it calls {call.label}{difference}, so that effect may happen twice{hint}"
         is_internal = is_adapters_marker(self.first_new) or self.first_new == "graph.run"
-        if self.first_new not in ("", call.label) and not is_internal:
+        scope = call.caller.scope
+        if scope.inside and passed[0].origin.scope_id == scope.id and not call.tool_input:
+            problem += (
+                f". It is called in {function_in(scope.inside)}, which runs again. If that has computed other "
+                "arguments this time, as by asking a model, move the computation into a step of its own"
+            )
+        if self.first_new not in ("", call.label, function_in(scope.inside)) and not is_internal:
             problem += f". Its first new call was {self.first_new}, whose new result all later calls and cleanups get"
         if all(each.origin.has_other_tool_input(call.tool_input) for each in passed):
             problem += ". The model has chosen other arguments than before, so this may be a different call"

@@ -13,7 +13,8 @@ from typing import Final
 
 from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origins
-from tallystick.runs.identity import EDIT_CONTEXT, EVENT_WAITS, call_name
+from tallystick.runs.identity import EDIT_CONTEXT, EVENT_WAITS, call_name, call_parts
+from tallystick.runs.notes import EDIT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
@@ -72,12 +73,14 @@ class MixUps:
     async def shown_by(self, call: Call) -> StoredCall | None:
         """For a call that is stored, return a stored call that turns out to have gone to the wrong one."""
         key, stored = (call.caller.scope, call.digest), self._stored.get(call.name)
-        if call.count in await self.with_arguments(call):
+        if call.count in (exact := await self.with_arguments(call)):
             self._highest_counts[key] = call.count
             return None
         if taken := await self._taken_by_others(call):
             return taken[0]
-        return stored if stored and stored.origin.given and self._highest_counts.get(key, 0) > call.count else None
+        is_later = bool(call.step) and min(exact, default=0) > call.count  # The calls before its own were removed.
+        has_shifted = is_later or self._highest_counts.get(key, 0) > call.count
+        return stored if stored and stored.origin.given and has_shifted else None
 
     async def has_other_arguments(self, call: Call, stored: StoredCall) -> bool:
         """Return whether the stored call is known to have had other arguments. This reads its origin."""
@@ -88,6 +91,23 @@ class MixUps:
         """A step may read other items when it runs again. Return whether a counted call there has other arguments."""
         is_counted = bool(call.caller.scope.inside and call.step and call.step.step.identified_by == ())
         return is_counted and await self.has_other_arguments(call, stored)
+
+    async def is_other_edit_in_step(self, call: Call, stored: StoredCall) -> bool:
+        """Return whether a step runs again, and its edit has other values than the one that it has made."""
+        if call.label != EDIT_CONTEXT or not call.caller.scope.inside:
+            return False
+        was_made = call.caller.scope.run.replay.notes.get(EDIT, stored.id) is not None
+        return was_made and await self.has_other_arguments(call, stored)
+
+    async def left_over(self, unasked: list[StoredCall]) -> list[StoredCall]:
+        """Return those unasked steps that have followed an equal one whose result has gone to other arguments."""
+        if not (left := [each for each in unasked if each.origin.given and not each.origin.effect]):
+            return []
+        for label in {each.label for each in left}:
+            await self._stored.read_origins(label)
+        changed = (each for each, given in self.asked_with.items() if each.origin.given not in ("", given))
+        digests = {call_parts(each.name)[1] for each in changed if not each.lasting}
+        return [each for each in left if call_parts(each.name)[1] in digests]
 
     async def is_later_edit(self, call: Call, stored: StoredCall) -> bool:
         """Return whether an edit has other values than the stored one, and follows a wait that ended after that."""
