@@ -382,6 +382,8 @@ class LoopInput:
         """Hold the run or warn. Return whether a person has answered `keep`."""
         self._is_explained = True
         advice = f"Unless both inputs mean the same, {NEW_TURN}{self.caveat}{hint}"
+        if key := self.id[1]:
+            advice = f"This turn has the key {key!r:.80}, so answer `keep` if you have only reworded it. {advice}"
         inputs = _inputs_in(await self._origin_of(turn))
         if inputs.whole == self.digest:
             advice = f"Both inputs look equal, but the stored turn seems to be that of a later item. {advice}"
