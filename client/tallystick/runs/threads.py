@@ -256,9 +256,9 @@ def watching_threads() -> Iterator[None]:
 
 
 def warn_if_unlimited(label: str) -> None:
-    """Warn about a limited step that is called outside any run while one is open, as on a thread that has left it."""
-    if _open_runs:
-        warn_once(f"step {label} is called outside any run, where its limit doesn't apply. {_REMEDY}")
+    """Warn about a limited step that is called outside any run. If one is open, this thread may have left it."""
+    remedy = _REMEDY if _open_runs else "To share that limit, call the step in a workflow"
+    warn_once(f"step {label} is called outside any run, where its limit doesn't apply. {remedy}")
 
 
 def check_outside_run(label: str) -> None:

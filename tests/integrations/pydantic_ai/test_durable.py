@@ -389,6 +389,16 @@ def test_a_replay_catches_the_error_of_a_model(wrap, kind):
     assert execute(body) == "caught"
 
 
+@pytest.mark.parametrize("limit", [None, tallystick.Limit("fallbacks", rate=1)])
+def test_a_fallback_under_a_limit_gets_a_warning(caplog, limit):
+    async def refuse(_messages, _info):
+        raise ModelHTTPError(529, "big")
+
+    durability = TallystickDurability(stream=False, model_calls={"limit": limit})
+    execute(lambda _: answer(Agent(FallbackModel(FunctionModel(refuse), "test"), name="b", capabilities=[durability])))
+    assert ("takes no permit of its own" in caplog.text) == bool(limit)
+
+
 def test_a_tool_that_changes_the_dependencies_gets_a_warning(caplog):
     async def log_in(ctx: RunContext) -> None:
         ctx.deps["user"] = 7

@@ -16,6 +16,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from tallystick._util.context_variables import setting
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
 from tallystick.integrations._loops.options import LoopOptions
+from tallystick.runs.pitfalls import warn_once
 
 _USED: Final[ContextVar[PartialUsage | None]] = ContextVar("tallystick_pydantic_ai_stream", default=None)
 
@@ -44,6 +45,11 @@ def check_finished(reply: ModelResponse, model: object) -> None:
 def count_rejected(attempts: Iterable[ModelRequestAttempt], options: LoopOptions) -> None:
     """Add the earlier attempts of a request to the usage of its step, each at the price of its own model."""
     for each in attempts:
+        if options.model.limit:
+            warn_once(
+                f"a request to {each.model_name} has failed or was rejected, and the next model of its FallbackModel "
+                "takes no permit of its own. If these models share a quota, declare a lower rate in the limit"
+            )
         if each.usage and (each.outcome == "rejected" or each.usage.input_tokens):
             options.report(each.model_name, each.usage.input_tokens, each.usage.output_tokens)
 

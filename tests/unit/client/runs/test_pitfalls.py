@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tallystick import GiveUp, Invalid, step
+from tallystick import GiveUp, Invalid, Limit, step
 from tallystick.runs import step_function
 from tallystick.testing import run
 
@@ -189,3 +189,13 @@ def test_the_caller_gets_the_error_of_giving_up_with_and_without_a_run():
     assert len(attempts) == 2
     with pytest.raises(TypeError, match="takes the exception"):
         GiveUp("no stock")
+
+
+def test_a_step_says_that_its_limit_does_not_apply_outside_a_run(run_warnings):
+    @step(limit=Limit("outside", concurrency=1))
+    def fetch():
+        return 7
+
+    assert fetch() == 7
+    (warning,) = run_warnings()
+    assert "its limit doesn't apply. To share that limit" in warning
