@@ -1439,7 +1439,8 @@ class Agent:
     async def edit_context(self, name: str, function: Callable[[Draft], object], /, *, key: str = "") -> Any:
         """In a workflow, edit a shared context exactly once, and return the function's result as JSON.
 
-        The call returns once a majority of the nodes has the edit. It creates the context if there is none.
+        The call returns once a majority of the nodes has the edit. It creates the context if there is none. An edit is
+        no lock, so runs on two workers can both pass a check in the function. Use `claim` to give something to one run.
 
         Example:
             await agent.edit_context("plan", lambda plan: plan.list("findings").append("the disk is full"))

@@ -7,14 +7,19 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from functools import partial
+from itertools import islice
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
 
 from tallystick._inspection.closures import captured, lambda_text
 from tallystick._model.conversion import is_model, to_json
 from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick._model.outline import OUTLINED_VALUES, is_record
 from tallystick.errors import Invalid
 from tallystick.runs.pitfalls import attribute_names
+
+_OBJECT_DEPTH: Final = 4
 
 
 def name_of(function: object, *, by_text: bool = True) -> str:
@@ -34,6 +39,25 @@ def input_digests(function: object, *, as_identity: bool = False) -> dict[str, s
             "another value. Give the edit a `key`"
         )
     return digests
+
+
+def deep_digest(function: object) -> str:
+    """Return a digest of the texts in objects that lie too deep for `input_digests`, or "" if there are none.
+
+    They may belong to a connection, so they can't identify an edit. But they show if two equal edits are swapped.
+    """
+    values, texts = [(value, 0) for value in _inputs(function).values()], list[JSON]()
+    for value, depth in values:
+        if isinstance(value, str):
+            texts += [ascii(value)] if depth > 1 else []
+        elif isinstance(value, dict | list | tuple):
+            parts = value.values() if isinstance(value, dict) else value
+            with suppress(RuntimeError):  # Another thread is changing it.
+                values += [(each, depth) for each in islice(parts, OUTLINED_VALUES - len(values))]
+        elif depth < _OBJECT_DEPTH and not callable(value):
+            names = _public_attributes(value)[: OUTLINED_VALUES - len(values)]
+            values += [(getattr(value, name, None), depth + (not is_record(value))) for name in names]
+    return digest_of(texts) if texts else ""
 
 
 def _comparable(value: object, unsure: list[str], *, is_inner: bool = False) -> object:

@@ -21,7 +21,7 @@ from tallystick._model.json import JSON, check_text
 from tallystick._model.log import Consistency
 from tallystick._shared.calls import ClientCalls
 from tallystick._util.context_variables import setting
-from tallystick.contexts.edit_functions import input_digests, name_of
+from tallystick.contexts.edit_functions import deep_digest, input_digests, name_of
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.run_replica import BACKUP_PAUSE_S, Draft, RunReplica
 from tallystick.contexts.views.edit_record import RECORD, EditRecord
@@ -127,7 +127,8 @@ class RunEdits:
             return replay.store(call, effect)
 
         given = "" if key == "" else digest_of([name_of(function), *input_digests(function).values()])
-        return await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name, given=given)
+        owner = deep_digest(function) if key == "" else ""
+        return await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name, given=given, owner=owner)
 
     async def _edit_once(self, execution: Execution, key: str, name: str, function: Callable[[Draft], object]) -> JSON:
         notes = execution.run.replay.notes

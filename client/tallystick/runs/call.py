@@ -34,7 +34,7 @@ class Call:
         identified_by, identity: for an effect with that option, the digests of its parameters and of their values.
         given: for a step with `identified_by` or an edit with a key, the digest of all its arguments that are JSON.
         tool_input: for a tool, the digest of the arguments that the model has chosen.
-        owner: for a step, the digest of the names and ids in its object and in the variables that it has captured.
+        owner: for a step or an edit, a digest of the names and ids that it brings along, but that don't identify it.
         once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
         once_given: for a step with `once_per` or an edit with a key, the digest of all its arguments.
         is_limited, is_exclusive: it is a step with a limit, or enters a block whose limit has a concurrency.

@@ -332,10 +332,12 @@ class Run:
         digest: str = "",
         values: Values | None = None,
         given: str = "",
+        owner: str = "",
     ) -> JSON:
         """Do `Replay.call` on the run's event loop. The code may have used another blocking client."""
         call = Call(scope.caller(), label, digest or call_digest(label, scope.identity, identity))
         call.given = call.once_given = given
+        call.owner = owner
         call.values, call.digest_now = values, partial(call_digest, label, scope.identity, identity)
         call.effect = "" if target is None else digest_of(target)
         return await on_loop(self.loop, lambda: self.replay.call(call, make))

@@ -1,5 +1,7 @@
 """A step's object and its captured variables don't identify a call, and a replay doesn't repeat changes to them."""
 
+from functools import partial
+
 import pytest
 
 import tallystick
@@ -62,6 +64,36 @@ async def test_a_deploy_does_not_silently_give_one_object_the_call_of_another(
             await run.result(timeout_s=600)
     assert sent() == paid
     assert ("had other values" in caplog.text) == (later != "ba")
+
+
+class Box:
+    def __init__(self, content):
+        self.content = content
+
+
+@tallystick.workflow(strict=True)
+async def hands_in(agent, later):
+    for name in "b" if prompt() == "old prompt" else later:
+        await agent.edit_context("plan", partial(append_text, Box(Box(name))))
+    await agent.receive()
+    return (await agent.read_context("plan"))["texts"]
+
+
+def append_text(reply, plan):
+    plan.list("texts").append(reply.content.content)
+
+
+@pytest.mark.parametrize("later", ["ab", "ba"])
+@simulated(contexts=True)
+async def test_an_edit_is_not_swapped_for_one_that_differs_deep_in_an_object(cluster, client, later):
+    async with client.worker(hands_in):
+        run = await waiting(client, hands_in, later)
+        happened.append("new prompt")
+        await client.agent("a").send("thanks")
+        if later == "ab":
+            assert "whose stored call has gone to another one" in (await is_held(run)).detail
+        else:
+            assert await run.result(timeout_s=600) == ["b", "a"]
 
 
 class Counter:

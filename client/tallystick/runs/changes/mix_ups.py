@@ -21,7 +21,7 @@ from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
 _COMPARED: Final = 100
 _OTHER_OWNER: Final = (
-    "step {} has got a call that was stored while its `self` or its captured variables had other values. Those don't "
+    "{} has got a call that was stored while its `self` or its captured variables had other values. Those don't "
     "identify a call. If they say whom the call is for, this call hasn't been made, so make that value {}"
 )
 
@@ -54,7 +54,7 @@ class MixUps:
             await self._stored.read_origins(call.label)
             if stored.origin.owner not in ("", call.owner):
                 self._of_other_owners.setdefault(call.digest, {})[stored.origin.owner] = stored
-                warn_once(_OTHER_OWNER.format(call.label, "an argument"))
+                warn_once(_OTHER_OWNER.format(call.label, "its key" if call.label == EDIT_CONTEXT else "an argument"))
         elif own := self._of_other_owners.pop(call.digest, {}).get(call.owner):
             # Later calls don't count, since a counter that the step raises passes through its stored values again.
             self._own_calls[call.name] = own
