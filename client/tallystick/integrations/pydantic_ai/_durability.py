@@ -567,7 +567,8 @@ class _Step:
 
 def _dump_as_shown(outcome: object) -> dict[str, Any]:
     """Return a tool's outcome as JSON. Unlike the codec, keep the aliases and the Base64 that a model sees."""
-    dump = partial(_list_adapter(type(outcome)).dump_python, [outcome], mode="json")
+    kind: Any = type(outcome)
+    dump = partial(_list_adapter(kind).dump_python, [outcome], mode="json")
     return {**dump()[0], "result": dump(by_alias=True)[0]["result"]}
 
 
