@@ -576,6 +576,16 @@ def test_a_tool_that_changes_a_captured_variable_gets_a_warning(caplog):
     assert "variable cart has changed during the tool 'add_tea'" in caplog.text
 
 
+@pytest.mark.parametrize("takes_key", [False, True])
+def test_the_log_warns_if_the_model_gets_the_error_of_a_tool_with_a_key(caplog, takes_key):
+    @function_tool
+    async def transfer():
+        raise ValueError(tallystick.current_run().effect_key if takes_key else "closed")
+
+    execute(lambda _: answer(Agent(name="bot", model=calling("transfer"), tools=[transfer])))
+    assert ("that call gets another key" in caplog.text) == takes_key
+
+
 def test_a_tool_that_waits_changes_a_session_once():
     async def body(agent):
         session = TallystickSessions(agent.client).session("notes")

@@ -44,6 +44,7 @@ from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, checked_tool
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
 from tallystick.integrations.openai_agents._input_verdicts import InputVerdicts
+from tallystick.runs.current import CURRENT
 from tallystick.runs.http_errors import TRANSIENT_EVENTS
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
@@ -388,6 +389,12 @@ class DurableCopies:
             if output is not None and (scope := self.loop.scope):  # Only the SDK's traces would show it.
                 line = error_line(error, scope.run.replay.guard)
                 logger.warning("tool %s of agent %r failed (%s), and its model continues", tool.name, agent.name, line)
+                if (own := CURRENT.get()) and own.has_taken_key:
+                    warn_once(
+                        f"the tool {tool.name!r} has failed after it took its effect key. If the model calls it again, "
+                        "that call gets another key, so the effect can happen twice. Give the tool "
+                        "failure_error_function=None, so that the run fails and its retry uses the same key"
+                    )
             return output
 
         async def attempt() -> object:
