@@ -118,7 +118,8 @@ class Shapes:
     def _mark_invalid(self, value: object, shape: Shape) -> None:
         for each, inner in _outermost(value, shape):
             with suppress(Exception):
-                if to_json(self._validate(type(each), to_json(each))) == to_json(each):
+                valid = self._validate(type(each), to_json(each))
+                if to_json(valid) == to_json(each) and _has_same_classes(valid, inner):  # A union takes its first fit.
                     continue
             for _, part, of_part in _with_shapes(each, inner):
                 self._mark_invalid(part, of_part)
@@ -189,7 +190,9 @@ class Shapes:
                 fields[field.alias or name] = item
             elif field.is_required() and name not in shape.get("unset", ()):
                 raise ValueError(f"the stored {kind.__name__} lacks the field {name!r}")
-        return kind.model_construct(**extra | fields)
+        built = kind.model_construct(**extra | fields)
+        built.model_fields_set.update(built.model_extra or ())  # Validation counts extra fields as set.
+        return built
 
 
 def lost_objects(restored: object, shape: Shape) -> Iterator[Loss]:

@@ -35,7 +35,8 @@ LONG: Final = 32
 
 _REMEDY: Final = (
     "Annotate `state` with a class that names the exact type, or store JSON, such as "
-    'model_dump(mode="json", exclude_unset=True) for a model or the name of a time zone.'
+    'model_dump(mode="json", exclude_unset=True) for a model or the name of a time zone. In a union, give each '
+    "class a `Literal` field that names its kind."
 )
 
 _NUMBERS: Final = frozenset({bool, int, float})

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import sys
+from datetime import date
 from types import ModuleType, SimpleNamespace
+from typing import Any
 
 import pytest
+from pydantic import BaseModel
 
 from tallystick import Invalid
+from tallystick._model.conversion import to_json
 from tallystick._model.json import encode
 from tallystick._model.shaped import Shaped, text_with_shape, with_stored_shape
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
-from tests.support.typed_values import Choice, Price, Ticket, types_of
+from tests.support.typed_values import Change, Choice, Move, Price, Ticket, types_of
 
 
 def test_a_shape_has_no_value_or_key_that_redaction_would_miss():
@@ -29,6 +33,37 @@ def test_other_white_space_is_no_shape(space):
 def test_a_model_that_has_gained_a_required_field_does_not_fit():
     with pytest.raises(ValueError, match="lacks the field 'value'"):
         types_of(Price).validate("return", Shaped({}, {"class": "Price", "has_classes": True, "as_is": True}))
+
+
+class Refund(BaseModel):
+    amount: int
+
+
+class Charge(BaseModel):
+    amount: int
+
+
+class Payment(BaseModel):
+    action: Refund | Charge
+
+
+class Booking(BaseModel):
+    payments: list[Payment]
+    details: dict[str, Any]
+
+
+def test_a_union_keeps_its_class_although_another_field_loses_its_type():
+    value = Booking(payments=[Payment(action=Charge(amount=5))], details={"day": date(2027, 1, 3)})
+    types = types_of(Booking)
+    for stored in (types.result_json(value), Shaped(to_json(value), types.shapes.shape_of(value))):
+        restored = types.validate("return", stored)
+        assert (type(restored.payments[0].action), restored.details) == (Charge, {"day": "2027-01-03"})
+
+
+def test_the_extra_fields_of_a_model_stay_set_beside_a_subclass():
+    types = types_of(tuple[Ticket, Change])
+    ticket, _ = types.validate("return", types.result_json((Ticket(seat=0), Move(city="Rome"))))
+    assert ticket.model_dump(exclude_unset=True) == {"seat": 0}
 
 
 def test_an_error_keeps_only_harmless_headers():
