@@ -13,10 +13,12 @@ from typing import Any, Final
 from tallystick._inspection.closures import captured
 from tallystick._model.digests import digest_of
 from tallystick._model.outline import SCALARS, outline
-from tallystick.runs.pitfalls import attribute_names, differing, warn_once
+from tallystick.runs.pitfalls import attribute_names, warn_once
 
 _WATCHED_VALUES: Final = 200
 """A change is noticed in this many values of a variable, and in the lengths of those that are containers."""
+_COMPARED_CHARS: Final = 1000
+"""A step may have captured a whole document, and each of its calls must not pay for that."""
 
 
 def owner_digest(owner: object, function: Any) -> str:
@@ -27,8 +29,10 @@ def owner_digest(owner: object, function: Any) -> str:
     values = captured(inspect.unwrap(function))
     if owner is not None:
         values |= {f"self.{name}": getattr(owner, name, None) for name in attribute_names(owner) if name[0] != "_"}
-    scalars = {name: ascii(str(value)) for name, value in values.items() if isinstance(value, SCALARS)}
-    return digest_of({**scalars}) if scalars else ""
+    with suppress(ValueError):  # An integer can be too long to be written out.
+        if texts := {name: str(value) for name, value in values.items() if isinstance(value, SCALARS)}:
+            return digest_of({name: [len(text), ascii(text[:_COMPARED_CHARS])] for name, text in texts.items()})
+    return ""
 
 
 class CapturedVariables:
@@ -41,8 +45,7 @@ class CapturedVariables:
     def warn_if_changed(self, during: str) -> None:
         """Log the variables that differ now. `during` describes the work that has run in between."""
         for function, before in zip(self._functions, self._before, strict=True):
-            after = _outlines(function)
-            if changed := [name for name in differing(before, after) if name in before]:
+            if changed := [name for name, now in _outlines(function).items() if before.get(name, now) != now]:
                 warn_once(
                     f"the captured variable {', '.join(changed)} has changed during {during}. A replay skips what has "
                     "finished, so that change is gone after a long wait or a restart. If the run relies on it, return "
@@ -50,9 +53,9 @@ class CapturedVariables:
                 )
 
 
-def _outlines(function: object) -> dict[str, str]:
+def _outlines(function: object) -> dict[str, list[str]]:
     found = {}
     for name, value in captured(function).items():
-        with suppress(RuntimeError):  # Another thread is changing it.
-            found[name] = repr(outline([value], _WATCHED_VALUES))
+        with suppress(RuntimeError, ValueError):  # Another thread is changing it, or an integer in it is too long.
+            found[name] = outline([value], _WATCHED_VALUES)
     return found

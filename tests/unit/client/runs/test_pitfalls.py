@@ -199,3 +199,15 @@ def test_a_step_says_that_its_limit_does_not_apply_outside_a_run(run_warnings):
     assert fetch() == 7
     (warning,) = run_warnings()
     assert "its limit doesn't apply. To share that limit" in warning
+
+
+@pytest.mark.parametrize("value", [10**5000, "\ud800", threading.Lock()], ids=["integer", "surrogate", "lock"])
+def test_a_step_can_capture_a_value_that_is_no_json(run_warnings, value):
+    @step
+    def kind():
+        return type(value).__name__
+
+    def name_it(_agent):
+        return kind()
+
+    assert (run(name_it), run_warnings()) == (type(value).__name__, [])
