@@ -309,6 +309,60 @@ class ShiftedTurns:
         monkeypatch.setitem(SCRIPTS, "R", [[("refund", 1), ("refund", 2)]])
         with_worker(scenario)
 
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("has_inner_effect", [True, False])
+    def test_one_repeat_lets_a_new_turn_act_on_the_result_of_a_changed_step(self, has_inner_effect):
+        async def body(agent):
+            answer = await self.say(agent, await think("A" if code.prompt == "old" else "B"))
+            await agent.receive()
+            return answer
+
+        async def scenario(_cluster, client):
+            run = await deploy_during(client, body)
+            world.in_tool = (lambda: hand_in("receipt")) if has_inner_effect else None
+            await client.agent("ann").send("go on")
+            await decide(run, "repeat")
+            assert (await run.result(timeout_s=60), paid(), (await run.info()).warnings) == ("done: B", "AB", ())
+
+        with_worker(scenario)
+
+    @pytest.mark.long
+    def test_repeat_for_a_turn_does_not_cover_an_added_effect_of_the_program(self):
+        async def body(agent):
+            await self.say(agent, text := await think("A" if code.prompt == "old" else "B"))
+            if text == "B":
+                await hand_in(text)
+            await agent.receive()
+
+        async def scenario(_cluster, client):
+            run = await deploy_during(client, body)
+            await client.agent("ann").send("go on")
+            await decide(run, "repeat")
+            assert "hand_in before a wait that the run had already reached" in (await is_held(run)).detail
+
+        with_worker(scenario)
+
+    @pytest.mark.long
+    def test_repeat_for_a_turn_does_not_cover_a_step_that_a_later_deploy_changes(self):
+        async def body(agent):
+            extra = await look_up("C" if code.prompt == "newer" else "nothing")
+            await self.say(agent, await think("Hello" if code.prompt == "old" else "B"), "first")
+            if extra == "C":
+                await self.say(agent, extra, "second")
+            for _ in range(2):
+                await agent.receive()
+
+        async def scenario(_cluster, client):
+            run = await deploy_during(client, body)
+            await client.agent("ann").send("go on")
+            await decide(run, "repeat")
+            code.prompt = "newer"
+            await client.agent("ann").send("go on")
+            assert "before a wait that the run had already reached" in (await is_held(run)).detail
+            assert paid() == "B"
+
+        with_worker(scenario)
+
     @pytest.mark.long
     def test_a_rollback_after_repeat_gets_the_earlier_turn(self):
         async def body(agent):

@@ -11,6 +11,9 @@ from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item
 class TestGraph(ShiftedTurns):
     # Any node may have had an effect, so a graph's cancel is held even before the first tool call.
     test_a_cancel_does_not_save_the_calls_of_a_turn_under_another_prompt = None
+    # A graph is itself an effect, so the rules for `repeat` are those of a step.
+    test_repeat_for_a_turn_does_not_cover_an_added_effect_of_the_program = None
+    test_repeat_for_a_turn_does_not_cover_a_step_that_a_later_deploy_changes = None
 
     conversation = test_run_graph.TestOwnGraph.conversation
 

@@ -68,7 +68,7 @@ class OutdatedDecisions:
         """The steps, tools and nodes that may use their keys for new results, after a decision or a warning."""
         self._without_effects: set[str] = set()
         """The passed steps that have no open effect inside them, so that a long loop doesn't repeat that search."""
-        self._checked: dict[str, tuple[int, ...]] = {}
+        self._checked: dict[tuple[str, bool], tuple[int, ...]] = {}
         self._skips_nothing: set[tuple[str, int]] = set()
         """Both say in which states a kind of effect has passed a check, so a long loop doesn't repeat the search."""
 
@@ -141,7 +141,7 @@ class OutdatedDecisions:
             )
         for scope in call.caller.scope.chain[1:] if self._replay.control and not self._replay.before_cancel else ():
             await self._check_inner_effect(call, scope)
-        if self._has_changes(root) and self._checked.get(call.label) != self._state(root):
+        if self._has_changes(root) and self._checked.get(_kind_of(call)) != self._state(root):
             await self._check_after_changes(call, root)
         if not (call.is_kept or divergence.has_noted(call)):
             await self._replay.added_effects.effect_begins(call)
@@ -149,7 +149,7 @@ class OutdatedDecisions:
     async def check_target(self, call: Call) -> None:
         """Before a new call of `ACTS_ON_OTHERS`, hold the run or warn if it rests on a step that has changed."""
         root = call.caller.scope.chain[0]
-        if self._has_changes(root) and (steps := await self._after_other_tasks(partial(self._overturned, root))):
+        if self._has_changes(root) and (steps := await self._after_other_tasks(partial(self._overturned, call))):
             await self._stop_after_change(call, root, steps[-1], _OVERTURNS)
         else:
             await self._replay.added_effects.effect_begins(call)
@@ -161,7 +161,7 @@ class OutdatedDecisions:
         async def contradicted() -> list[StoredCall]:
             with scope.order.looking():
                 answers = await self._used_answers(root)
-                return answers or await self._effects_of_replaced(call, root) or await self._overturned(root)
+                return answers or await self._effects_of_replaced(call, root) or await self._overturned(call)
 
         async with cast("Control", self._replay.control).calling(scope):
             if self._has_changes(root) and await self._after_other_tasks(contradicted):
@@ -191,7 +191,7 @@ class OutdatedDecisions:
         elif effects := await self._after_other_tasks(partial(self._delegated, root)):
             how = "after waiting for others, who may have the earlier one"
             await self._stop_after_change(call, root, effects[0], how)
-        elif steps := await self._after_other_tasks(partial(self._overturned, root)):
+        elif steps := await self._after_other_tasks(partial(self._overturned, call)):
             await self._stop_after_change(call, root, steps[-1], _OVERTURNS)
         elif effects := await self._after_other_tasks(partial(self._used_effects, root)):
             self._warn_of_used(effects[0])
@@ -201,7 +201,7 @@ class OutdatedDecisions:
             )
         elif await self._after_other_tasks(partial(self._after_earlier_output, root)):
             self._warn("since this run has emitted output", "Check whether its readers rely on the earlier one")
-        self._checked[call.label] = state
+        self._checked[_kind_of(call)] = state
         await self._steps.note_replacements(root)
 
     async def _check_inner_effect(self, call: Call, scope: Scope) -> None:
@@ -318,9 +318,7 @@ class OutdatedDecisions:
 
     async def declined_before(self, effect: Call) -> list[StoredCall]:
         """Return the declined questions that the code hasn't come to. A decision covers one kind of effect."""
-        scope = effect.caller.scope
-        is_of_adapter = effect.label.startswith(OF_ADAPTERS) or _is_in_turn(scope)
-        declined = await self._skipped.declined(scope.chain[0], with_tools=not is_of_adapter)
+        declined = await self._skipped.declined(effect.caller.scope.chain[0], with_tools=not _is_of_adapter(effect))
         accepted = self._accepted() if declined else ()
         return [each for each in declined if f"{each.id}/{effect.label}" not in accepted]
 
@@ -398,11 +396,15 @@ class OutdatedDecisions:
             found = [each for each in found if not _is_for_item(each.old)]
         return _between(found, effects)
 
-    async def _overturned(self, root: Scope) -> list[StoredCall]:
+    async def _overturned(self, call: Call) -> list[StoredCall]:
         """Return the replaced steps whose earlier results had led to a wait that the code has yet to come back to."""
-        steps = [each.old for each in await self._undecided(root) if not (each.is_turn or _is_for_item(each.old))]
+        found = await self._undecided(call.caller.scope.chain[0])
+        steps = [each for each in found if not (each.is_turn or _is_for_item(each.old))]
+        if _is_of_adapter(call):  # Whoever has answered `repeat` for a turn wants its agent to act on the new results.
+            turns = [each for each in found if each.is_turn]
+            steps = [each for each in steps if not any(map(each.precedes, turns))]
         wait = await cast("Control", self._replay.control).wait_ahead() if steps else None
-        return [each for each in steps if wait and each.seq < wait.seq]
+        return [each.old for each in steps if wait and each.old.seq < wait.seq]
 
     async def _unasked_effects(self, scope: Scope, inside: set[str] | None) -> list[StoredCall]:
         """Return the effects that the code hasn't asked for. `inside` limits them to those in steps with these ids."""
@@ -564,6 +566,14 @@ def _sleep_key(name: str) -> str:
 
 def _is_in_turn(scope: Scope) -> bool:
     return any(not is_of_program(scope, function_in(each.inside)) for each in scope.chain[1:])
+
+
+def _is_of_adapter(call: Call) -> bool:
+    return call.label.startswith(OF_ADAPTERS) or _is_in_turn(call.caller.scope)
+
+
+def _kind_of(call: Call) -> tuple[str, bool]:
+    return call.label, _is_of_adapter(call)
 
 
 def _has_same_kind(passed: list[StoredCall], call: Call) -> bool:

@@ -43,6 +43,10 @@ class Replacement(NamedTuple):
     def surrounds(self, seq: float) -> bool:
         return self.old.seq < seq < self.seq
 
+    def precedes(self, other: Replacement) -> bool:
+        """Return whether both of its calls came before those of another. A later deploy's replacement doesn't."""
+        return self.old.seq < other.old.seq and self.seq <= other.seq
+
 
 class ChangedStep(NamedTuple):
     """A call that can get back its stored result.
