@@ -152,7 +152,7 @@ class Key(NamedTuple):
 
     kid: object
     algorithm: str
-    public: Any
+    public: jwt.PyJWK
 
 
 class IssuerKeys:
@@ -272,10 +272,10 @@ def _key(members: dict[str, Any]) -> Key | None:
         algorithm = _ALGORITHMS[members["kty"], members.get("crv")]
         if members.get("use", "sig") != "sig" or members.get("alg", algorithm) != algorithm:
             return None
-        public = jwt.PyJWK({name: members[name] for name in _PUBLIC if name in members}, algorithm).key
+        public = jwt.PyJWK({name: members[name] for name in _PUBLIC if name in members}, algorithm)
     except (KeyError, TypeError, ValueError, jwt.PyJWTError):
         return None
-    if algorithm == "RS256" and public.key_size < limits.RSA_BITS:
+    if algorithm == "RS256" and public.key.key_size < limits.RSA_BITS:
         return None
     return Key(members.get("kid"), algorithm, public)
 

@@ -21,14 +21,15 @@ _MAKE = {
 class SigningKey:
     def __init__(self, kid, algorithm="ES256", private=None):
         self.kid, self.algorithm, self.private = kid, algorithm, private or _MAKE[algorithm]()
-        public = jwt.get_algorithm_by_name(algorithm).to_jwk(self.private.public_key(), as_dict=True)
-        self.jwk = {**public, "kid": kid}
+        to_jwk = jwt.get_algorithm_by_name(algorithm).to_jwk
+        self.jwk = {**to_jwk(self.private.public_key(), as_dict=True), "kid": kid}
+        self._signer = jwt.PyJWK(to_jwk(self.private, as_dict=True), algorithm)
 
     def sign(self, **changes):
         """A JWT of `ann`. A claim that is None is left out."""
         claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": "ann", "exp": int(time.time()) + 600, **changes}
         payload = json.dumps({name: value for name, value in claims.items() if value is not None}).encode()
-        return jwt.api_jws.encode(payload, self.private, self.algorithm, {"kid": self.kid} if self.kid else None)
+        return jwt.api_jws.encode(payload, self._signer, self.algorithm, {"kid": self.kid} if self.kid else None)
 
 
 def key_set(*keys):
