@@ -311,6 +311,44 @@ async def test_a_run_is_held_before_a_changed_step_picks_another_target(cluster,
     assert (await client.agent("new-shop").get_run("order").status() != "failed") == (repeats and how == "retry")
 
 
+@tallystick.step
+async def send_text(text, *, effect_key):
+    pass
+
+
+@tallystick.workflow(strict=True)
+async def books(agent):
+    await send_text("long" if happened else "short")
+    await agent.receive()
+
+
+@tallystick.workflow(strict=True)
+async def resolves_a_hold(agent):
+    await agent.client.agent(await write(prompt())).get_run("booking").resolve("keep")
+    await agent.receive()
+
+
+@pytest.mark.parametrize("repeats", [False, True])
+@simulated()
+async def test_a_run_is_held_before_a_changed_step_picks_another_hold_to_resolve(cluster, client, repeats):
+    async with client.worker(books, resolves_a_hold):
+        bookings = {name: await client.agent(name).start(books, id="booking") for name in ("old", "new")}
+        for booking in bookings.values():
+            await has_status(booking, "waiting")
+        happened.append("longer texts")
+        for name, booking in bookings.items():
+            await client.agent(name).send("thanks")
+            await is_held(booking)
+        run = await waiting(client, resolves_a_hold)
+        await bookings["old"].result(timeout_s=600)
+        happened.append("new prompt")
+        await client.agent("a").send("thanks")
+        await is_held(run)
+        await (run.resolve("repeat") if repeats else run.resolve("keep", call="test_replaced_steps.write"))
+        await run.result(timeout_s=600)
+        await (bookings["new"].result(timeout_s=600) if repeats else is_held(bookings["new"]))
+
+
 @tallystick.workflow(strict=True)
 async def subscribes(agent):
     await agent.client.agent("b").schedule("digest", digests, prompt(), cron="@yearly")
