@@ -396,7 +396,7 @@ def test_a_fallback_under_a_limit_gets_a_warning(caplog, limit):
 
     durability = TallystickDurability(stream=False, model_calls={"limit": limit})
     execute(lambda _: answer(Agent(FallbackModel(FunctionModel(refuse), "test"), name="b", capabilities=[durability])))
-    assert ("takes no permit of its own" in caplog.text) == bool(limit)
+    assert ("takes one permit for all the models" in caplog.text) == bool(limit)
 
 
 def test_a_tool_that_changes_the_dependencies_gets_a_warning(caplog):

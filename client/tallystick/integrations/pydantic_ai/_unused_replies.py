@@ -47,8 +47,8 @@ def count_rejected(attempts: Iterable[ModelRequestAttempt], options: LoopOptions
     for each in attempts:
         if options.model.limit:
             warn_once(
-                f"a request to {each.model_name} has failed or was rejected, and the next model of its FallbackModel "
-                "takes no permit of its own. If these models share a quota, declare a lower rate in the limit"
+                f"a request to {each.model_name} has failed or was rejected. A FallbackModel takes one permit for all "
+                "the models that it tries, so declare a lower rate in the limit if they share a quota"
             )
         if each.usage and (each.outcome == "rejected" or each.usage.input_tokens):
             options.report(each.model_name, each.usage.input_tokens, each.usage.output_tokens)
