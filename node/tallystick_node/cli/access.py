@@ -320,7 +320,10 @@ def revoke(connection: Connection, what: str, *, is_name: bool) -> None:
     before = changed.before
     known = {*before.blocked, *(token.name for token in before.tokens.values())}
     if what not in known and not any(what in each.to for each in before.grants):
-        _note(f"No grant or token names {what}: check that it is spelt as the caller's `whoami` prints it.")
+        _note(
+            f"No grant or token names {what}. That is right if the caller has its rights through a group. Otherwise, "
+            "check that it is spelt as the caller's `whoami` prints it."
+        )
 
 
 def _without_token(rules: Rules, token_id: str) -> Rules:
