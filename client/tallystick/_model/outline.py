@@ -10,7 +10,7 @@ from itertools import islice
 from numbers import Number
 from pathlib import PurePath
 from types import SimpleNamespace
-from typing import Final
+from typing import Any, Final, cast
 from uuid import UUID
 
 from tallystick._model.conversion import is_model
@@ -24,7 +24,9 @@ def outline(root: object, limit: int = OUTLINED_VALUES) -> list[str]:
     values, found = [getattr(root, "__dict__", root)], []
     for value in values:
         data = getattr(value, "__dict__", value) if is_record(value) else value
-        if is_dataclass(data):  # It has slots.
+        if is_model(value):  # Its cached properties are no change.
+            data = {name: vars(value).get(name) for name in cast("Any", type(value)).model_fields}
+        elif is_dataclass(data):  # It has slots.
             data = [getattr(data, each.name, None) for each in fields(data)]
         if isinstance(data, dict | list | tuple | set | deque):
             found.append(f"{len(data)} items")

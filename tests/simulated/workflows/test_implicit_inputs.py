@@ -1,10 +1,12 @@
 """A step's object and its captured variables don't identify a call, and a replay doesn't repeat changes to them."""
 
-from functools import partial
+from functools import cached_property, partial
 
 import pytest
+from pydantic import BaseModel
 
 import tallystick
+from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import happened, simulated
 from tests.simulated.workflows.test_deploys import is_held
@@ -157,3 +159,24 @@ async def test_the_worker_logs_that_a_step_has_changed_a_captured_variable(clust
     await client.agent("a").run(shops, how)
     logged = [each.message.split(" has changed")[0] for each in caplog.records if "captured variable" in each.message]
     assert logged == [f"the captured variable {how}"] * (how != "nothing")
+
+
+class Model(BaseModel):
+    name: str = "small"
+
+    @cached_property
+    def settings(self):
+        return {"name": self.name}
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_cached_property_of_a_captured_model_is_no_change(caplog, is_changed):
+    model = Model()
+
+    def use():
+        model.name = "large" if is_changed else model.settings["name"]
+
+    variables = CapturedVariables([use])
+    use()
+    variables.warn_if_changed("a step")
+    assert ("the captured variable model has changed" in caplog.text) == is_changed
