@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from tallystick.runs.notes import Note
     from tallystick.runs.races.contestants import Contestant
     from tallystick.runs.scope import Caller
-    from tallystick.runs.step_function import StepCall
+    from tallystick.runs.step_function import StepCall, StepFunction
 
 
 @dataclass(slots=True, eq=False)
@@ -35,6 +35,8 @@ class Call:
         given: for a step with `identified_by` or an edit with a key, the digest of all its arguments that are JSON.
         tool_input: for a tool, the digest of the arguments that the model has chosen.
         owner: for a step or an edit, a digest of the names and ids that it brings along, but that don't identify it.
+        classes: the marks of the classes in the values that identify it; see `lookalikes.py`.
+        once_step: the function of a step with `once_per`.
         once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
         once_given: for a step with `once_per` or an edit with a key, the digest of all its arguments.
         is_limited, is_exclusive: it is a step with a limit, or enters a block whose limit has a concurrency.
@@ -75,6 +77,8 @@ class Call:
     given: str = ""
     tool_input: str = ""
     owner: str = ""
+    classes: str = ""
+    once_step: StepFunction | None = None
     once_per: tuple[str, ...] | None = None
     once_given: str = ""
     is_limited: bool = False

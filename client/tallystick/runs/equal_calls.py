@@ -40,7 +40,7 @@ class Origin:
         effect, identified_by, identity, given, tool_input, owner: as in `Call`. Each call of a framework's loop has
             the identity `KEY/INPUT`, with the digests of that loop's key and count, and of its input.
         outer_done: for an effect inside a step that follows a "no" of `done()`, that step's `MADE_FOR/SITE/WITHIN`.
-        classes, run_classes: the classes in the arguments of the step and of a plain run; see `identity.classes_in`.
+        classes, run_classes: the classes in the arguments of the step and of a plain run; see `lookalikes.py`.
         in_handler: "1" for an effect that was made while an exception was being handled.
         turn_input: as in `StepFunction`.
         left: a step of `within` that has ended since the last `done()`, so the code has left the blocks inside its own.

@@ -12,20 +12,17 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
-import itertools
 import re
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import PurePath
-from typing import Any, Final
+from typing import Final
 
 from tallystick._model.conversion import argument_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid, Reason
-from tallystick.runs.losses import SCALARS
 
 RUN: Final = "run::"
 ONCE: Final = "once::"
@@ -69,7 +66,6 @@ FIRST_RUN: Final = 99_999_999
 LABEL_CHARS: Final = 60
 """Maximum length of the name of a step, `step(name=...)`."""
 
-_CLASSES: Final = 12
 _NAME_CHARS: Final = 200
 _VALUE_CHARS: Final = 40
 _LABEL: Final = re.compile(rf"[A-Za-z0-9._/@-]{{1,{LABEL_CHARS}}}")
@@ -175,30 +171,6 @@ def run_arguments(function: Callable[..., object], args: tuple[object, ...], kwa
     except Invalid as error:
         text = f"an argument of the run: {error.message}. Connections belong in globals or closures"
         raise Invalid(text, reason=error.reason, metadata=error.metadata) from None
-
-
-def class_mark(kind: type) -> str:
-    """Return what stands for a class in `Origin.classes`."""
-    return digest_of(kind.__name__)[:6]
-
-
-def classes_in(values: Iterable[Any]) -> str:
-    """Return the marks of the classes in arguments that become JSON objects, or "" if there are too many to store."""
-    kinds, seen, left = set[type](), dict[int, object](), list(values)
-    while level := {id(each): each for each in left if type(each) not in SCALARS and id(each) not in seen}:
-        seen |= level
-        left = []
-        for kind, alike in itertools.groupby(level.values(), type):  # A list of messages needs one look at their class.
-            if issubclass(kind, list | tuple):
-                left += itertools.chain.from_iterable(alike)
-            elif issubclass(kind, Mapping):
-                kinds.add(dict)
-                left += itertools.chain.from_iterable(map(kind.values, alike))
-            elif dataclasses.is_dataclass(kind) or hasattr(kind, "model_fields"):
-                kinds.add(kind)
-                names = getattr(kind, "model_fields", None) or getattr(kind, "__dataclass_fields__", ())
-                left += [getattr(each, name, None) for each in alike for name in names]
-    return ",".join(sorted(map(class_mark, kinds))) if len(kinds) <= _CLASSES else ""
 
 
 def run_identity(function: Callable[..., object], arguments: JSON, name: str | None = None) -> str:

@@ -16,7 +16,7 @@ import types
 import typing
 import warnings
 from collections import abc
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -30,7 +30,7 @@ from tallystick._model.shaped import Shape, Shaped, with_shape, without_shape
 from tallystick._util.signatures import annotation, field_annotations
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.losses import SCALARS, Loss, first_loss, first_lost_key
-from tallystick.runs.shapes import Shapes, lost_objects, marked_like
+from tallystick.runs.shapes import Shapes, allowed_classes, lost_objects, marked_like
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -53,6 +53,8 @@ _WRAPPERS: Final = (typing.Annotated, typing.Required, typing.NotRequired, typin
 
 _TRUTH: Final = {"yes": True, "y": True, "on": True, "1": True, "no": False, "n": False, "off": False, "0": False}
 """What people write for a `bool`, besides `true` and `false`."""
+
+_RENAMED: Final = "Its annotation no longer allows the stored class. That is harmless if you have only renamed it."
 
 
 class Types:
@@ -173,9 +175,21 @@ class Types:
                 self._log(name, Loss(*shape["sent"]))
             return self._from_json.convert(wanted, plain) if checks_json else plain
         restored = self.shapes.restore(wanted, plain, shape)
-        if "has_classes" in shape:
-            self._log(name, next(lost_objects(restored, shape), None))
+        if "has_classes" in shape and (loss := next(lost_objects(restored, shape), None)):
+            if gone := self.shapes.unclear_class(wanted, restored, plain, shape):
+                raise Invalid(
+                    f"{name if self._function is reader else f'{self._shown}: its {_place(name)}'} has a {gone}, "
+                    "which its annotation doesn't list, and several classes of the union fit that value. Add that "
+                    "class to the union, and retry the run. If you have renamed it, keep the earlier name for a "
+                    "subclass of the new class while runs are open"
+                )
+            self._log(name, loss, _RENAMED if "fits" in shape else "")
         return restored
+
+    def classes(self, names: Iterable[str]) -> Iterator[type]:
+        """Yield the models, dataclasses and enums that these parameters allow, at any depth."""
+        for name in names:
+            yield from allowed_classes(self._annotation(name))
 
     def fit(self, name: str, value: JSON, text: str | None) -> object:
         """Return an argument from HTTP or the command line as it is annotated, or raise `ValueError`.

@@ -19,6 +19,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, JSONLike, decode, to_time
 from tallystick._model.step_names import ERROR, ERROR_CHARS, is_error
 from tallystick._util.caller_thread import Submit
+from tallystick._util.signatures import signature
 from tallystick.errors import Conflict, Denied, Invalid, Reason, TallystickError, Unavailable, Undecided
 from tallystick.leases.write_epoch import NO_LEASE, PauseGate
 from tallystick.runs import pitfalls
@@ -32,7 +33,6 @@ from tallystick.runs.identity import (
     NOTE,
     call_name,
     call_parts,
-    classes_in,
     ended_name,
     former_name,
     function_name,
@@ -46,10 +46,12 @@ from tallystick.runs.identity import (
     twin_modules,
     without_partial,
 )
+from tallystick.runs.json_conversion import Types
 from tallystick.runs.lanes import LANE, InLane, Lane, own_lane, watch_continued_runs
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.lease import RunLease
 from tallystick.runs.log import AgentLog, EarlierStep
+from tallystick.runs.lookalikes import ADD_FIELD, classes_in, has_objects, lookalike_run, other_class, replaced_marks
 from tallystick.runs.notes import OBJECT, Notes
 from tallystick.runs.pause import PauseGrants, PauseLeases
 from tallystick.runs.questions import Question, schema_of
@@ -178,6 +180,9 @@ class Runs:
                 found = (
                     await self._find_former(former_runs(values, arguments, partial(run_identity, function))) or found
                 )
+            classes = classes_in([values])
+            if resume and has_objects(classes):
+                await self._check_classes(function, found, classes)
             if not resume:
                 await self._end(found.name, self._log(found), may_have_questions=_has_questions(lease))
                 found = _Found(next_run(identity_of(found.name), ended_name(found.name)))
@@ -192,7 +197,7 @@ class Runs:
                 self._environment.rng,
                 guard,
                 module=module,
-                classes=classes_in([values]),
+                classes=classes,
             )
             if has_log and resume:
                 await self._load_lasting(replay, log, found, lease.start)
@@ -350,6 +355,21 @@ class Runs:
             if begun_seq and has_classes((await Origins(log).at(begun_seq)).run_classes, identities[identity]):
                 return _Found(name, earlier)
         return None
+
+    async def _check_classes(self, function: Callable[..., object], found: _Found, own: str) -> None:
+        """Refuse to continue a run that is known to have had other arguments, although their JSON is the same."""
+        if not (begun_seq := min((step.begun_seq for step in found.earlier if not is_error(step.name)), default=0)):
+            return
+        stored = (await Origins(AgentLog(self._agent, self._writer)).at(begun_seq)).run_classes
+        if other := other_class(stored, own, Types(function).classes(signature(function).parameters)):
+            raise lookalike_run(self._agent.name, function_name(function), other)
+        if replaced_marks(stored, own):
+            logger.warning(
+                "the unfinished run of %s was begun with an argument that has the same JSON but another class. If you "
+                "haven't only renamed that class, this call gets the results of another one, so %s",
+                function_name(function),
+                ADD_FIELD,
+            )
 
     async def _load_lasting(
         self, replay: Replay, log: AgentLog, found: _Found, start: lease_pb2.RunStart | None

@@ -62,7 +62,7 @@ class StoredStep:
         arguments: those that it was begun with, if they were recorded.
         ended_seq: where it was completed; 0 if that is not known.
         has_refused_change: it is completed, but its change of the state is still to be made.
-        attempt: the number of the last attempt at a step that isn't completed.
+        attempt, begun_seq: the number of the last attempt at a step that isn't completed, and where it began.
     """
 
     is_completed: bool
@@ -71,6 +71,7 @@ class StoredStep:
     ended_seq: int = 0
     has_refused_change: bool = False
     attempt: int = 0
+    begun_seq: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -408,7 +409,7 @@ class AgentLog:
         if step.error is not None and (step.error == NOT_BEGUN or step.error.type == GiveUp.__name__):
             return None
         arguments = await self._arguments.read(name, step.begun_seq)
-        return StoredStep(is_completed=False, arguments=arguments, attempt=step.attempt)
+        return StoredStep(is_completed=False, arguments=arguments, attempt=step.attempt, begun_seq=step.begun_seq)
 
     async def _store_again(self, name: str, result: JSON, cause: str) -> JSON:
         return await self.agent.step(name, returning(result), on_ambiguous="retry", on_failed="retry", cause=cause)

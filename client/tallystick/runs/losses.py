@@ -12,6 +12,7 @@ from tallystick._model.conversion import is_model
 from tallystick._model.secret import Secret
 
 SCALARS: Final = frozenset({str, bytes, int, float, bool, type(None)})
+_MASKED: Final = ("SecretStr", "SecretBytes")
 
 
 class Loss(NamedTuple):
@@ -21,6 +22,7 @@ class Loss(NamedTuple):
     restored: str
     lacks_keys: bool = False
     is_unreadable: bool = False
+    is_cut: bool = False
 
     def described(self, remedy: str) -> str:
         """Return what happens, and what to do about it. `remedy` says how to keep a type."""
@@ -33,6 +35,16 @@ class Loss(NamedTuple):
             return (
                 "a dict with keys that its annotation doesn't list, and a run gets it without them. "
                 "To keep them, annotate it as dict[str, Any]"
+            )
+        if self.is_cut:
+            return (
+                f"a value of type {self.given}, which a run gets as {self.restored}, since Pydantic sends only the "
+                f"fields of the class that a model declares. Annotate that field with SerializeAsAny[{self.restored}]"
+            )
+        if self.given == self.restored and self.given in _MASKED:
+            return (
+                f"a value of type {self.given}, which a run gets as asterisks. Use a tallystick.Secret, which names "
+                "the secret, or read the secret in the step that needs it"
             )
         if self.given == self.restored:
             return (

@@ -16,6 +16,7 @@ from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
 from tallystick.runs.identity import STEP, function_name
 from tallystick.runs.log import StoredStep, returning
+from tallystick.runs.lookalikes import replaced_marks
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Caller
@@ -35,7 +36,7 @@ class OnceSteps:
 
     def __init__(self, replay: Replay, asking: Asking) -> None:
         self._replay, self._asking = replay, asking
-        self._first_calls: dict[str, tuple[str, StepFunction, object]] = {}
+        self._first_calls: dict[str, tuple[str, str, StepFunction, object]] = {}
         self._adopted: set[str] = set()
 
     def describe(self, caller: Caller, call: StepCall) -> Call:
@@ -45,7 +46,17 @@ class OnceSteps:
             Invalid: this execution has called it with other arguments, or with other captured values.
         """
         name, step, digest = call.once_name(), call.step, call.digest
-        first_digest, first, first_owner = self._first_calls.setdefault(name, (digest, step, call.owner))
+        classes = step.once_classes([call.arguments[each] for each in step.once_per])
+        first_digest, first_classes, first, first_owner = self._first_calls.setdefault(
+            name, (digest, classes, step, call.owner)
+        )
+        if replaced_marks(first_classes, classes):
+            raise Invalid(
+                f"step {name!r} happens once, but this run has already called it with a value that has the same JSON "
+                "and another class or other fields of a subclass. If both calls are to happen, pass what distinguishes "
+                "them as an argument, and add that to once_per",
+                metadata={"step": name},
+            )
         if first_digest != digest:
             raise Invalid(
                 f"step {name!r} happens once, but this run has already called it with other arguments. "
@@ -65,6 +76,7 @@ class OnceSteps:
         ):
             pitfalls.object_differs(f"the result of step {step.label}", fields)
         described = Call(caller, step.label, digest_of([name, caller.scope.inside]), name, once_per=step.once_per)
+        described.once_step, described.classes = step, classes
         described.once_given, stored = digest, self._replay.stored
         with suppress(Invalid):  # A lambda was no step before it had a name.
             if stored.by_name and (stored.has_label(step.label) or stored.has_label(function_name(step.function))):

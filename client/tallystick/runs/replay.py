@@ -58,12 +58,12 @@ from tallystick.runs.identity import (
     READS,
     call_name,
     call_parts,
-    classes_in,
     stored_label,
 )
 from tallystick.runs.lanes import count_call
 from tallystick.runs.lasting import marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
+from tallystick.runs.lookalikes import classes_in, has_objects
 from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEPT, KEYED, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
 from tallystick.runs.races.contestants import (
@@ -312,6 +312,8 @@ class Replay:
                     await self.divergence.mix_ups.with_arguments(call)
                 if call.owner:
                     await self.divergence.mix_ups.check_owner(call)
+                if has_objects(call.classes):
+                    await self.divergence.mix_ups.check_classes(call)
             if self.divergence.lost_tasks:
                 self.divergence.lost_tasks.check(call)
             for each in call.contestants:
@@ -462,6 +464,10 @@ class Replay:
         """Equal calls are counted, so each happens. Calls inside a step count from 1 in each attempt."""
         caller, scope = call.caller, call.caller.scope
         wait = 0 if call.is_question else 1
+        if call.step:
+            call.classes = classes_in(call.step.arguments[name] for name in call.step.identity)
+        elif call.values and (call.values.is_sent or call.label.startswith(CHILD)):
+            call.classes = classes_in([call.values.objects])
         if call.is_question and scope.asked_done:
             _, call.count, wait = await self.questions.choose(caller, call.digest)
         # After `done()` a former call takes no count, since that may be the count of a later equal call.
@@ -480,18 +486,14 @@ class Replay:
             _check_asked_ahead(call)
         site = caller.site if caller.made_for or caller.within else ""
         outer = outer_of(scope)
-        outer_done = classes = ""
+        outer_done = ""
         if call.effect and (step := next((each for each in scope.after_done if each.made_for or each.within), None)):
             outer_done = f"{step.made_for}/{step.site}/{step.within}"
-        if call.step and not {dict, list}.isdisjoint(map(type, call.step.given.values())):
-            classes = classes_in(call.step.arguments[name] for name in call.step.identity)
-        elif call.values and (call.values.is_sent or call.label.startswith(CHILD)):
-            classes = classes_in([call.values.objects])
         place = caller.made_for, site, call.module, self._module, caller.within, outer
         effect = call.effect, call.identified_by, call.identity, outer_done
         in_handler = "1" if call.effect and caller.handling is not None else ""
         inputs = call.given, call.tool_input, call.step.step.turn_input if call.step else ""
-        origin = Origin(*place, *effect, classes, self._classes, in_handler, *inputs, caller.left, call.owner)
+        origin = Origin(*place, *effect, call.classes, self._classes, in_handler, *inputs, caller.left, call.owner)
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
         wait = wait or scope.counts.next(f"{call.digest}:{count}")
@@ -521,6 +523,10 @@ class Replay:
         if call.given and not count and call.step and call.step.identity:  # Parallel calls come in any order.
             count = scope.counts.take_first_free(
                 call.digest, call.given, await self.divergence.mix_ups.with_arguments(call)
+            )
+        if not count and has_objects(call.classes) and call.digest in self.stored.digests:
+            count = scope.counts.take_first_free(
+                call.digest, call.classes, await self.divergence.mix_ups.counts_for_classes(call)
             )
         return count or scope.counts.next(call.digest)
 
@@ -633,7 +639,7 @@ class Replay:
                     repeats=repeats,
                     arguments=step_call.to_record() if keeps_arguments else None,
                     change=(lambda: changes) if has_state else None,
-                    cause=Origin(owner=call.owner).cause if step.once_per else call.cause,
+                    cause=Origin(owner=call.owner, classes=call.classes).cause if step.once_per else call.cause,
                     # The answer to a begin has the key, and shows whether the state in memory is still the newest.
                     # A replay has to know that a tool has begun, since a guardrail may now refuse it.
                     may_defer=not (step.once_per or step.takes_key or has_state or step.is_tool or call.needs_origin),

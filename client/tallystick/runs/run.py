@@ -31,6 +31,7 @@ from tallystick.runs.identity import (
     twin_modules,
 )
 from tallystick.runs.implicit_inputs import owner_digest
+from tallystick.runs.lookalikes import has_objects
 from tallystick.runs.once_per import OnceSteps, make_with_first_arguments
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp, exit_as_error
@@ -279,6 +280,8 @@ class Run:
             begun = await self.replay.log.find(name)
             if begun is None or not begun.is_completed:
                 return False
+            if has_objects(classes := step.once_classes(values)):
+                await self.replay.divergence.mix_ups.check_once_classes(scope, step, classes, begun)
             self.replay.origins.add_done(digest_of(name), begun.ended_seq)
             return True
 

@@ -12,8 +12,10 @@ fields and time zones. It is a tree of dicts with these keys:
     set       those that were set, but that validation doesn't find under their alias
     as_is     the object is built without its validators or `__post_init__`, which would refuse or change the value
     changed   the object cannot be restored as it was
+    cut       its JSON has only the fields of the base class that the model around it declares
 
-The root has `has_classes` if the tree names any, and `sent` with the `Loss` of a receiver that takes plain JSON.
+The root has `has_classes` if the tree names any, and `sent` with the `Loss` of a receiver that takes plain JSON. It has
+`fits` if the value got its classes back when it was stored, so that only a deploy can have taken one away.
 
 A value that was stored without a shape comes back as it did in 0.3.0, so that an open run makes the same calls again.
 """
@@ -22,11 +24,13 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import types
 import typing
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
-from typing import Any
+from enum import Enum
+from typing import Any, Final
 from zoneinfo import ZoneInfo
 
 from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, stored_fields, to_json
@@ -38,6 +42,7 @@ from tallystick.runs.losses import SCALARS, Loss, first_loss
 
 Convert = Callable[[Any, JSON], object]
 _Objects = list[tuple[Any, Shape]]
+_UNIONS: Final = (typing.Union, types.UnionType)
 
 
 class Shapes:
@@ -53,13 +58,23 @@ class Shapes:
         self._classes: dict[int, tuple[object, dict[str, type]]] = {}
 
     def shape_as(self, wanted: object, value: object, stored: JSON) -> tuple[Shape, bool]:
-        """Return the shape of a value for an annotation, and whether the value is known to come back unchanged."""
+        """Return the shape of a value for an annotation, and whether the value is known to come back unchanged.
+
+        `stored` gains the fields of subclasses that Pydantic has left out.
+        """
         objects: _Objects = []
         shape = _describe(value, objects)
-        if not objects or self._returns(wanted, value, stored, shape):
-            return _pruned(shape), bool(objects)
-        _name_classes(shape, objects)
-        return shape, self._skip_validators(value, shape, objects, lambda: self._returns(wanted, value, stored, shape))
+        if not objects:
+            return shape, False
+        _name_classes(shape, objects)  # Even if the annotation finds them now, a deploy may widen or reorder a union.
+        returns = functools.partial(self._returns, wanted, value, stored, shape)
+        if not (is_exact := returns()):
+            _add_subclass_fields(value, stored, shape)
+            is_exact = self._skip_validators(value, shape, objects, returns)
+        with suppress(Exception):  # Validators may raise anything.
+            if is_exact or _has_same_classes(self.restore(wanted, decode(dumps(stored)), shape), shape):
+                shape["fits"] = True
+        return shape, is_exact
 
     def shape_of(self, value: object) -> Shape:
         """Return the shape of a value for any annotation. It is empty if the JSON says everything."""
@@ -74,6 +89,9 @@ class Shapes:
                     yield each, inner
 
         if any(changed()) and not self._skip_validators(value, shape, objects, lambda: not any(changed())):
+            for each, stored, inner in outermost:
+                for _, _, of_cut in _cut_objects(each, stored, inner):
+                    of_cut["cut"] = True  # It would get defaults in place of its own fields.
             is_built = _has_as_is(shape)
             for each, inner in changed():  # Validation by the annotation restores the fields of a generic class.
                 inner["changed"] = is_built or not (_is_generic(each) and _has_only_fields(each))
@@ -93,6 +111,27 @@ class Shapes:
             with suppress(ValueError):  # Validation converts more, such as the text of a number.
                 valid = self._built(wanted, value, shape)
         return _marked(valid, shape)
+
+    def unclear_class(self, wanted: object, restored: object, value: JSON, shape: Shape) -> str:
+        """Return a stored class that is missing from a union in which several members fit its JSON, or "".
+
+        A value that has never had a class of the union gets the best fit, unless those members have the same fields.
+        """
+        unions = (each for each in _annotations_in(wanted, {}, is_deep=True) if typing.get_origin(each) in _UNIONS)
+        lost = [each for each in _with_json(restored, value, shape) if _is_of_other_class(each[0], each[2])]
+        for members in ([*_classes_in(each, {})] for each in unions):
+            for each, stored, inner in lost:
+                others = [kind for kind in members if kind is not type(each)] if type(each) in members else []
+                if "fits" not in shape:
+                    others = [kind for kind in others if stored_fields(kind) == stored_fields(type(each))]
+                if "cut" not in inner and any(self._takes(kind, stored) for kind in others):
+                    return str(inner["class"])
+        return ""
+
+    def _takes(self, kind: type, value: JSON) -> bool:
+        with suppress(Exception):
+            return self._validate(kind, decode(dumps(value))) is not None
+        return False
 
     def _built(self, wanted: object, value: JSON, shape: Shape) -> object:
         built = self._with_objects((wanted,), value, shape)
@@ -124,7 +163,8 @@ class Shapes:
             for _, part, of_part in _with_shapes(each, inner):
                 self._mark_invalid(part, of_part)
             with suppress(Exception):
-                built = _marked(self._object(type(each), (), to_json(each), inner | {"as_is": True}), inner)
+                _add_subclass_fields(each, whole := to_json(each), inner)
+                built = _marked(self._object(type(each), (), whole, inner | {"as_is": True}), inner)
                 if to_json(built) == to_json(each) and (_has_only_fields(each) or (is_model(each) and built == each)):
                     inner["as_is"] = True
 
@@ -132,7 +172,7 @@ class Shapes:
         """Return JSON with its objects built. Only the classes in the annotations and their subclasses are used."""
         if "class" in shape:
             kind = next(filter(None, (self._class(each, shape["class"]) for each in annotations)), None)
-            return value if kind is None else self._object(kind, annotations, value, shape)
+            return value if kind is None or "cut" in shape else self._object(kind, annotations, value, shape)
         if "items" in shape and isinstance(value, list | dict):
             value, keys = value.copy(), sorted(value) if isinstance(value, dict) else range(len(value))
             for key, inner in zip(keys, shape["items"], strict=False):
@@ -144,9 +184,7 @@ class Shapes:
             self._classes[id(wanted)] = wanted, {kind.__name__: kind for kind in _classes_in(wanted, {})}
         known = self._classes[id(wanted)][1]
         if name not in known:
-            family = list(known.values())
-            for kind in family:
-                family += type.__subclasses__(kind)
+            family = _with_subclasses(known.values())
             # A class with slots is made twice, and the later one counts.
             named = {(kind.__module__, kind.__qualname__): kind for kind in family if kind.__name__ == name}
             if len(named) == 1:
@@ -197,11 +235,31 @@ class Shapes:
 
 def lost_objects(restored: object, shape: Shape) -> Iterator[Loss]:
     """Yield the objects that a shape says were different, or of another class."""
-    name = type(restored).__name__.partition("[")[0]
-    if (given := shape.get("class", name).partition("[")[0]) != name or shape.get("changed"):
-        yield Loss(given, name)
-    for _, part, inner in _with_shapes(restored, shape):
+    for _, part, inner in _with_shapes(restored, shape):  # The innermost loss says most about its cause.
         yield from lost_objects(part, inner)
+    if _is_of_other_class(restored, shape) or shape.get("changed"):
+        name = _plain_name(type(restored).__name__)
+        yield Loss(_plain_name(shape.get("class", name)), name, is_cut="cut" in shape)
+
+
+def allowed_classes(wanted: object) -> list[type]:
+    """Return the models, dataclasses and enums in an annotation and in their fields, with their subclasses."""
+    found = (typing.get_origin(each) or each for each in _annotations_in(wanted, {}, is_deep=True))
+    kinds = [each for each in found if isinstance(each, type)]
+    return _with_subclasses(each for each in kinds if issubclass(each, Enum) or stored_fields(each) is not None)
+
+
+def with_subclass_fields(value: object) -> JSON:
+    """Return the JSON of a value with the fields that Pydantic leaves out if a model declares only a base class."""
+    _add_subclass_fields(value, stored := to_json(value), named_shape(value))
+    return stored
+
+
+def named_shape(value: object) -> Shape:
+    """Return the shape of a value with its classes, without trying whether it restores the value."""
+    objects: _Objects = []
+    _name_classes(shape := _describe(value, objects), objects)
+    return shape
 
 
 def made_defaults(value: Any, stored: Any, path: str = "") -> Iterator[tuple[str, dict[str, JSON], str, JSON]]:
@@ -228,6 +286,57 @@ def made_defaults(value: Any, stored: Any, path: str = "") -> Iterator[tuple[str
 def marked_like(value: object, other: object) -> object:
     """Give a value the unset fields and the time zones of another one."""
     return _marked(value, _describe(other, []))
+
+
+def _plain_name(name: str) -> str:
+    return name.partition("[")[0]
+
+
+def _is_of_other_class(restored: object, shape: Shape) -> bool:
+    return "class" in shape and _plain_name(shape["class"]) != _plain_name(type(restored).__name__)
+
+
+def _with_subclasses(kinds: Iterable[type]) -> list[type]:
+    family = list(kinds)
+    for kind in family:
+        family += type.__subclasses__(kind)
+    return family
+
+
+def _json_name(value: Any, name: str) -> str:
+    return (type(value).model_fields[name].serialization_alias if is_model(value) else None) or name
+
+
+def _with_json(value: Any, stored: Any, shape: Shape) -> Iterator[tuple[Any, Any, Shape]]:
+    """Yield a value and its parts from the outside in, each with its JSON and its shape."""
+    yield value, stored, shape
+    if not (parts := _with_shapes(value, shape)):
+        return
+    if "items" in shape:
+        jsons = parts_of(stored)
+    elif getattr(type(value), "__pydantic_root_model__", False):
+        jsons = {"root": stored}
+    else:
+        jsons = {name: stored.get(_json_name(value, name)) for name, *_ in parts} if isinstance(stored, dict) else {}
+    for key, part, inner in parts:
+        yield from _with_json(part, jsons.get(key), inner)
+
+
+def _cut_objects(value: object, stored: JSON, shape: Shape) -> Iterator[tuple[Any, dict[str, JSON], Shape]]:
+    """Yield the objects whose JSON has just the fields of one of their base classes."""
+    for each, part, inner in _with_json(value, stored, shape):
+        if isinstance(part, dict) and (names := stored_fields(type(each))):
+            present = {name for name in names if _json_name(each, name) in part}
+            of_bases = (stored_fields(base) for base in type(each).__mro__[1:])
+            if len(present) < len(names) and any(of is not None and present == set(of) for of in of_bases):
+                yield each, part, inner
+
+
+def _add_subclass_fields(value: object, stored: JSON, shape: Shape) -> None:
+    for each, part, _ in _cut_objects(value, stored, shape):
+        with suppress(Invalid, ValueError):  # A field that is no JSON stays a loss.
+            if isinstance(whole := to_json(each), dict):
+                part.update(whole | part)
 
 
 def _has_same_classes(restored: object, shape: Shape) -> bool:
@@ -260,11 +369,6 @@ def _describe(value: Any, objects: _Objects, outer: tuple[int, ...] = ()) -> Sha
     elif isinstance(value, dict) and any(keys := [_describe(key, [], outer) for key in sorted_keys(value)]):
         shape["keys"] = keys
     return shape
-
-
-def _pruned(shape: Shape) -> Shape:
-    """Return an empty shape in place of one that has only the places of objects."""
-    return shape if shape.keys() - {"parts", "items"} or any(map(_pruned, _inner(shape).values())) else {}
 
 
 def _name_classes(shape: Shape, objects: _Objects) -> None:
@@ -322,18 +426,29 @@ _field_annotations: Callable[[type], dict[str, object]] = functools.lru_cache(ma
 
 def _classes_in(wanted: Any, seen: dict[int, object]) -> Iterator[type]:
     """Yield the outermost models and dataclasses of an annotation."""
+    for each in _annotations_in(wanted, seen, is_deep=False):
+        if isinstance(origin := typing.get_origin(each) or each, type) and stored_fields(origin) is not None:
+            yield origin
+
+
+def _annotations_in(wanted: Any, seen: dict[int, object], *, is_deep: bool) -> Iterator[Any]:
+    """Yield an annotation and those within it. `is_deep` adds the fields of its models and dataclasses."""
     if id(wanted) in seen:
         return
     seen[id(wanted)] = wanted
+    yield wanted
     inner, origin = list(typing.get_args(wanted)), typing.get_origin(wanted) or wanted
     if type(origin).__name__ == "TypeAliasType":
         inner.append(origin.__value__)
     elif isinstance(origin, type) and stored_fields(origin) is not None:
-        yield origin
+        if is_deep and hasattr(origin, "model_fields"):
+            inner += [field.annotation for field in origin.model_fields.values()]
+        elif is_deep:
+            inner += _field_annotations(origin).values()
     elif isinstance(origin, type) and issubclass(origin, dict | tuple):
         inner += _field_annotations(origin).values()
     for each in inner:
-        yield from _classes_in(each, seen)
+        yield from _annotations_in(each, seen, is_deep=is_deep)
 
 
 def _marked(value: Any, shape: Shape) -> Any:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import orjson
 
 from tallystick._inspection.closures import file_of
-from tallystick._model.conversion import argument_json, is_argument
+from tallystick._model.conversion import argument_json, is_argument, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped
@@ -26,7 +26,9 @@ from tallystick.runs.forks import EndingForks
 from tallystick.runs.identity import ONCE_PER, STEP_LABELS, check_label, function_name, once_name, stored_label
 from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.json_conversion import Types
+from tallystick.runs.lookalikes import classes_in, has_objects
 from tallystick.runs.retry import GiveUp, RetryPolicy
+from tallystick.runs.shapes import with_subclass_fields
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
@@ -164,6 +166,17 @@ class StepFunction:
             raise TypeError(f"{self.label}.done() takes the values of once_per: {wanted or 'it has none'}")
         named = zip(self.once_per, values, strict=True)
         return once_name(self.label, [self._to_json(name, value) for name, value in named])
+
+    def once_classes(self, values: Sequence[object]) -> str:
+        """Return the marks of the classes in these values of `once_per`, and one for fields that their JSON lacks."""
+        if not has_objects(classes := classes_in(values)):
+            return classes
+        whole = with_subclass_fields(values)
+        return classes if whole == to_json(values) else f"{classes},{digest_of(whole)}"
+
+    def classes(self) -> Iterator[type]:
+        """Yield the classes that the annotations of its parameters allow, at any depth."""
+        return self.types.classes(self.accepts.parameters)
 
     def _to_json(self, name: str, value: object) -> JSON:
         try:

@@ -309,14 +309,20 @@ class WorkflowStore:
 
     async def _continued_arguments(self, request: workflow_pb2.StartRunRequest, plain: bytes) -> bytes | None:
         """Return the stored arguments of an unfinished run that 0.3.0 has started with this unescaped text."""
-        unfinished = set(RunStatus) - {RunStatus.DONE, RunStatus.CANCELLED}
-        async with aclosing(self.pages("", request.agent.agent, request.workflow, unfinished)) as pages:
-            for run in (await anext(pages)).runs:
+        async with aclosing(self.unfinished_arguments(request.agent.agent, request.workflow)) as texts:
+            async for stored in texts:
                 with suppress(NotFound):
-                    stored = (await self.get(run.agent, run.id)).run.arguments
                     if await self.values.load(stored, None) == plain:
                         return stored
         return None
+
+    async def unfinished_arguments(self, agent: str, workflow: str) -> AsyncGenerator[bytes, None]:
+        """Yield the stored arguments of one page of an agent's open and failed runs, the newest first."""
+        unfinished = set(RunStatus) - {RunStatus.DONE, RunStatus.CANCELLED}
+        async with aclosing(self.pages("", agent, workflow, unfinished)) as pages:
+            for run in (await anext(pages)).runs:
+                with suppress(NotFound):
+                    yield (await self.get(run.agent, run.id)).run.arguments
 
     async def info(self, run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> RunInfo:
         """Convert a run, without its arguments and result. The detail of a held run is the text of its question."""

@@ -34,6 +34,7 @@ from tallystick.runs.identity import (
 )
 from tallystick.runs.lanes import Moment, are_parallel, here
 from tallystick.runs.log import RunLog, returning
+from tallystick.runs.lookalikes import replaced_marks
 from tallystick.runs.notes import BEGUN, DIVERGED, KEPT, PASSED, Note, Notes
 from tallystick.runs.retries.lost_tasks import LostTasks
 from tallystick.runs.scope import Scope
@@ -65,6 +66,10 @@ _DISPLACED: Final = (
 _OF_OTHER_OBJECT: Final = (
     " for an object or closure whose stored call has gone to another one, since `self` and captured variables don't "
     "identify a call. That other call hasn't been made"
+)
+_OF_OTHER_CLASS: Final = (
+    " for a value whose stored call has gone to another one with the same JSON and another class. That other call "
+    "hasn't been made"
 )
 _SHIFTED: Final = (
     "step {} runs again, and its call of {} has got a result that was stored for other arguments, since such calls are "
@@ -360,7 +365,8 @@ class Divergence:
 
     async def _problem(self, call: Call, passed: Sequence[StoredCall]) -> str:
         """Describe a new effect, with all facts that help a person to judge whether it repeats a stored one."""
-        difference, hint = _difference(call, passed[0])
+        is_taken = call.name in self.mix_ups.taken_by_other_class
+        difference, hint = (_OF_OTHER_CLASS, "") if is_taken else _difference(call, passed[0])
         problem = f"it calls {call.label}{difference}, so that effect may happen twice{hint}"
         is_internal = is_adapters_marker(self.first_new) or self.first_new == "graph.run"
         scope = call.caller.scope
@@ -502,7 +508,9 @@ def _difference(call: Call, stored: StoredCall) -> tuple[str, str]:
     if call.identified_by and stored.origin.effect != call.effect:
         return " for an agent of another name than before", ""
     if call.identified_by and call.effect != STEP and not stored.origin.has_identity(call.identity):
-        return " for an agent or graph that is run with another key than before", _IF_REORDERED
+        return " for an agent or graph that is run with another key or at another place than before", _IF_REORDERED
+    if replaced_marks(stored.origin.classes, call.classes) and call_parts(stored.name)[1] == call.digest:
+        return " with an argument of another class than before", ""
     if call.identified_by or call_parts(stored.name)[1] == call.digest:
         return " at another place than it did before", ""
     if stored.origin.effect and bool(stored.origin.outer) != bool(call.caller.scope.inside):

@@ -24,7 +24,8 @@ from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origins
-from tallystick.runs.identity import CHILD, call_digest, call_name, call_parts, class_mark
+from tallystick.runs.identity import CHILD, call_digest, call_name, call_parts
+from tallystick.runs.lookalikes import class_mark
 from tallystick.runs.step_function import StepCall
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 

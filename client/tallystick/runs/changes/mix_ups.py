@@ -2,27 +2,36 @@
 
 Equal calls are counted, so an inserted one takes the result of the next, and the last one is made again. The digest of
 all arguments, which is stored with each call, shows that. Calls of one method on different objects are equal too, and
-so are those of closures. For these, `Call.owner` shows it.
+so are those of closures. For these, `Call.owner` shows it. For arguments with the same JSON, `Call.classes` does.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Iterator
 from typing import Final
 
+from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origins
 from tallystick.runs.identity import EDIT_CONTEXT, EVENT_WAITS, call_name, call_parts
+from tallystick.runs.log import StoredStep
+from tallystick.runs.lookalikes import ADD_FIELD, other_class, replaced_marks
 from tallystick.runs.notes import EDIT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
+from tallystick.runs.step_function import StepFunction
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
 _COMPARED: Final = 100
 _OTHER_OWNER: Final = (
     "{} has got a call that was stored while its `self` or its captured variables had other values. Those don't "
     "identify a call. If they say whom the call is for, this call hasn't been made, so make that value {}"
+)
+_OTHER_CLASS: Final = (
+    "{} has got a call that was stored for a value with the same JSON, but with another class or other fields of a "
+    "subclass. That is right if you have only renamed the class. Otherwise this call hasn't been made, so {}"
 )
 
 
@@ -32,17 +41,21 @@ class MixUps:
     Attributes:
         asked_with: for each stored call that was asked for, `Call.given` of the call that got it.
         has_waited: the code has reached a wait that has no outcome, so it is as far as earlier executions got.
+        taken_by_other_class: the names of new calls whose stored one has gone to an argument of another class.
     """
 
     def __init__(self, stored: StoredCalls, origins: Origins) -> None:
         self.asked_with: Final[dict[StoredCall, str]] = {}
         self.has_waited = False
+        self.taken_by_other_class: Final[set[str]] = set()
         self._stored, self._origins = stored, origins
         self._highest_counts: dict[tuple[Scope, str], int] = {}
         self._own_calls: dict[str, StoredCall] = {}
         """By the name of a new call, the stored call of the same owner, which another one has got."""
         self._of_other_owners: dict[str, dict[str, StoredCall]] = {}
         """By their digests and then their owners, the stored calls whose results have gone to other owners."""
+        self._of_other_classes: dict[tuple[str, str], StoredCall] = {}
+        """The same by their digests and the marks of their classes."""
 
     async def check_owner(self, call: Call) -> None:
         """Warn if a call gets what was stored for another object or closure. Other settings look the same."""
@@ -58,6 +71,45 @@ class MixUps:
         elif own := self._of_other_owners.pop(call.digest, {}).get(call.owner):
             # Later calls don't count, since a counter that the step raises passes through its stored values again.
             self._own_calls[call.name] = own
+
+    async def counts_for_classes(self, call: Call) -> Iterator[int]:
+        """Return the counts of equal calls, without those that were stored for another class of the annotation."""
+        await self._stored.read_origins(call.label)
+        run, digest = call.caller.scope.run.name, call.digest
+
+        def fits(count: int) -> bool:
+            stored = self._stored.get(call_name(run, call.label, digest, count))
+            return not (
+                stored and call.step and other_class(stored.origin.classes, call.classes, call.step.step.classes())
+            )
+
+        return filter(fits, itertools.count(1))
+
+    async def check_classes(self, call: Call) -> None:
+        """Warn if a call gets what was stored for another class, which may also be the former name of its own."""
+        if call.once_step:
+            await self.check_once_classes(call.caller.scope, call.once_step, call.classes, call.found)
+        elif stored := self._stored.get(call.name):
+            await self._stored.read_origins(call.label)
+            if replaced_marks(stored.origin.classes, call.classes) and not call.is_kept:
+                self._of_other_classes[call.digest, stored.origin.classes] = stored
+                warn_once(_OTHER_CLASS.format(call.label, ADD_FIELD))
+        elif own := self._of_other_classes.pop((call.digest, call.classes), None):
+            self.taken_by_other_class.add(call.name)
+            self._own_calls[call.name] = own
+
+    async def check_once_classes(self, scope: Scope, step: StepFunction, own: str, found: StoredStep | None) -> None:
+        """Do the same for a step with `once_per`. Raises `Invalid` if the stored value is known to be another one."""
+        seq = found and (found.ended_seq or found.begun_seq)
+        stored = (await self._origins.at(seq)).classes if seq else ""
+        if other := other_class(stored, own, step.classes()):
+            raise Invalid(
+                f"step {step.label} happens once per value, and was called with a {other} that has the same JSON as "
+                f"this value, so both would count as one. To make this call, {ADD_FIELD}",
+                metadata={"step": step.label},
+            )
+        if replaced_marks(stored, own):
+            scope.run.warn(_OTHER_CLASS.format(step.label, "name values in once_per that distinguish the calls"))
 
     async def with_arguments(self, call: Call) -> dict[int, StoredCall]:
         """If `identified_by` makes several calls equal, return the stored ones that had all arguments of this one."""

@@ -150,7 +150,7 @@ def test_a_result_that_does_not_fit_a_dataclass_is_returned_as_json() -> None:
 
 def test_the_log_names_a_value_that_json_loses_without_showing_it(caplog: pytest.LogCaptureFixture) -> None:
     restored(Login, Login(password=SecretStr("hunter2")))
-    assert "type SecretStr that is different" in caplog.text
+    assert "type SecretStr, which a run gets as asterisks" in caplog.text
     assert "hunter2" not in caplog.text
 
 

@@ -8,7 +8,7 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, create_model
 
 from tallystick import Invalid
 from tallystick._model.conversion import to_json
@@ -58,6 +58,78 @@ def test_a_union_keeps_its_class_although_another_field_loses_its_type():
     for stored in (types.result_json(value), Shaped(to_json(value), types.shapes.shape_of(value))):
         restored = types.validate("return", stored)
         assert (type(restored.payments[0].action), restored.details) == (Charge, {"day": "2027-01-03"})
+
+
+class Goodwill(BaseModel):
+    amount: int
+    note: str = ""
+
+
+class Debit(BaseModel):
+    amount: int
+
+
+class Fine(BaseModel):
+    days: int
+
+
+@pytest.mark.parametrize(("before", "after"), [(Refund | Charge, Charge | Refund), (Refund, Charge | Refund | None)])
+def test_a_result_keeps_its_class_after_a_deploy_has_changed_its_union(before, after):
+    stored = types_of(list[before]).result_json([Refund(amount=5)])
+    assert type(types_of(list[after]).convert("return", stored)[0]) is Refund
+
+
+@pytest.mark.parametrize(("is_sent", "after"), [(False, Goodwill | Debit), (True, Refund | Debit)])
+def test_a_class_that_is_missing_from_its_union_is_refused_if_several_others_fit(is_sent, after):
+    value, types = Charge(amount=5), types_of(Refund | Charge)
+    stored = Shaped(to_json(value), types.shapes.shape_of(value)) if is_sent else types.result_json(value)
+    with pytest.raises(Invalid, match="has a Charge, which its annotation doesn't list"):
+        types_of(after).convert("return", stored)
+
+
+def test_a_subclass_with_the_earlier_name_stands_for_a_renamed_class():
+    stored = types_of(Refund | Charge).result_json(Charge(amount=5))
+    renamed = create_model("Renamed", amount=int)
+    former = create_model("Charge", __base__=renamed)
+    assert type(types_of(Refund | renamed).convert("return", stored)) is former
+
+
+@pytest.mark.parametrize("after", [Debit, Fine | Debit])
+def test_a_class_can_be_renamed_if_no_other_one_fits(after, caplog):
+    assert types_of(after).convert("return", types_of(Charge).result_json(Charge(amount=5))) == Debit(amount=5)
+    assert "harmless if you have only renamed it" in caplog.text
+
+
+class Action(BaseModel):
+    order: int
+
+
+class Voucher(Action):
+    amount: int = 100
+
+
+class Exchange(Action):
+    size: str
+    then: Action | None = None
+
+
+class Plan(BaseModel):
+    actions: dict[str, list[Action]]
+    details: dict[str, Any] = {}
+
+
+@pytest.mark.parametrize("details", [{}, {"day": date(2027, 1, 4)}])
+def test_a_result_keeps_the_fields_of_a_subclass_in_a_model(details):
+    actions = {"b": [Voucher(order=1, amount=5)], "a": [Exchange(order=2, size="L", then=Voucher(order=3, amount=6))]}
+    types = types_of(Plan)
+    assert types.convert("return", types.result_json(Plan(actions=actions, details=details))).actions == actions
+
+
+def test_a_sent_subclass_gets_no_defaults_in_place_of_the_fields_that_its_model_leaves_out(caplog):
+    value, types = Plan(actions={"a": [Voucher(order=1, amount=5)]}), types_of(Plan)
+    restored = types.convert("value", Shaped(to_json(value), types.shapes.shape_of(value)))
+    assert restored.actions == {"a": [Action(order=1)]}
+    assert "SerializeAsAny[Action]" in caplog.text
 
 
 def test_the_extra_fields_of_a_model_stay_set_beside_a_subclass():
