@@ -396,6 +396,29 @@ def test_a_tool_gives_the_final_output_with_its_type():
     assert execute(body) == 7
 
 
+class Reminder(Receipt):
+    days: int = 14
+
+
+class Letter(BaseModel):
+    content: Receipt
+
+
+def test_the_final_output_of_a_tool_keeps_the_classes_of_its_parts():
+    @function_tool
+    async def write():
+        return Letter(content=Reminder(number=7, days=3))
+
+    agent = Agent(
+        "bot", model=calling("write"), tools=[write], output_type=Letter, tool_use_behavior="stop_on_first_tool"
+    )
+
+    async def body(_):
+        return repr((await answer(agent)).content)
+
+    assert execute(body) == "Reminder(number=7, days=3)"
+
+
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("limit", [None, 1])
 def test_another_session_gets_equal_turns_once_each_although_its_answers_are_lost(limit):

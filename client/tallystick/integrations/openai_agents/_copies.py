@@ -9,7 +9,7 @@ import json
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from random import Random
 from typing import Any, Final, TypeVar, cast
 
@@ -30,6 +30,8 @@ from pydantic_core import to_jsonable_python
 
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
+from tallystick._model.outline import is_record
+from tallystick._model.shaped import Shaped
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.agent_context import check_skipped, checked_callback
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
@@ -46,6 +48,7 @@ from tallystick.integrations.openai_agents._cut_replies import session_items, wi
 from tallystick.integrations.openai_agents._input_verdicts import InputVerdicts
 from tallystick.runs.current import CURRENT
 from tallystick.runs.http_errors import TRANSIENT_EVENTS
+from tallystick.runs.json_conversion import Types
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.retry import mark_futile
@@ -411,7 +414,7 @@ class DurableCopies:
             watched = set_function_tool_failure_error_function(copy.copy(tool), on_error)
             output = await invoke_function_tool(function_tool=watched, context=context, arguments=arguments)
             if type(output) is final_type:  # It may become the agent's final output.
-                return {"final": to_jsonable_python(output)}
+                return _stored_final(output)
             is_for_code = tool.output_json_schema is not None or "programmatic" in (tool.allowed_callers or ())
             plain = to_jsonable_python(output) if is_for_code else _for_model(output)
             if (self.has_hooks or agent.hooks or callable(agent.tool_use_behavior)) and repr(plain) != repr(output):
@@ -453,7 +456,7 @@ class DurableCopies:
             set_output(text)
             return text  # A deploy has removed the guardrail.
         if "final" in stored:
-            return TypeAdapter(final_type or Any).validate_json(json.dumps(stored["final"]))
+            return _restored_final(final_type or Any, stored)
         return stored["output"]
 
     def _keep_call(self, place: JSON, call: Any) -> Callable[[object], None]:
@@ -566,6 +569,24 @@ def _parsed(arguments: str) -> JSON:
         if (parsed := orjson.loads(text := arguments or "{}")) == json.loads(text):  # It rounds very large integers.
             return cast("JSON", parsed)
     return arguments
+
+
+@lru_cache(maxsize=200)
+def _types_of(final_type: Any) -> Types:
+    return Types(final_type, **{"return": final_type})
+
+
+def _stored_final(output: object) -> dict[str, object]:
+    """Return what is stored for a result of the agent's output type. Only its shape has the classes of its parts."""
+    if is_record(output) and isinstance(stored := _types_of(type(output)).result_json(output), Shaped):
+        return {"final": stored.value, "shape": stored.shape}
+    return {"final": to_jsonable_python(output)}
+
+
+def _restored_final(final_type: Any, stored: dict[str, Any]) -> object:
+    if "shape" in stored and isinstance(final_type, type):
+        return _types_of(final_type).validate("return", Shaped(stored["final"], stored["shape"]))
+    return TypeAdapter(final_type).validate_json(json.dumps(stored["final"]))
 
 
 def _for_model(output: object) -> object:
