@@ -1,4 +1,4 @@
-"""A class changes between storing one of its objects and loading it."""
+"""An object is loaded otherwise than it was stored, as after a change of its class."""
 
 from __future__ import annotations
 
@@ -47,3 +47,27 @@ def test_an_object_that_no_longer_fits_gives_one_warning(define, fields, warning
 
     simulate(scenario)
     assert caplog.text.count(f"no longer fits its class {__name__}.Order") == warnings
+
+
+class Approve(pydantic.BaseModel):
+    note: str
+
+
+class Reject(pydantic.BaseModel):
+    note: str
+
+
+class Verdict(pydantic.BaseModel):
+    choice: Approve | Reject
+
+
+@pytest.mark.parametrize(("kind", "warnings"), [(Approve, 0), (Reject, 1)])
+def test_a_part_of_a_model_that_will_be_loaded_as_another_class_gets_a_warning(caplog, kind, warnings):
+    async def scenario(_cluster, client):
+        saver = TallystickSaver(client, allowed_types=[Verdict])
+        config = await saver.aput(thread(), empty_checkpoint(), {}, {})
+        for task in "ab":
+            await saver.aput_writes(config, [("verdicts", [{"first": Verdict(choice=kind(note=""))}])], task)
+
+    simulate(scenario)
+    assert caplog.text.count("A Reject inside the model Verdict is loaded as Approve") == warnings

@@ -10,6 +10,7 @@ import typing
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
+from itertools import islice
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 import ormsgpack
@@ -18,7 +19,11 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from typing_extensions import is_typeddict
 
+from tallystick._model.conversion import is_model, parts_of
 from tallystick.integrations.langgraph.values import Value
+from tallystick.runs.lookalikes import ADD_FIELD
+from tallystick.runs.losses import Loss
+from tallystick.runs.shapes import lost_objects, named_shape
 
 Name: TypeAlias = tuple[str, str]
 """The module and the name of a class, as the serializer stores them."""
@@ -40,6 +45,9 @@ OF_LANGCHAIN: Final[frozenset[Name]] = frozenset(
 
 WARNED_TYPES: Final = 1000
 """A saver warns of at most so many classes."""
+
+CHECKED_VALUES: Final = 1000
+"""A saver looks for models among so many values of a node's output."""
 
 _log: Final = logging.getLogger("tallystick")
 
@@ -140,6 +148,24 @@ class Warnings:
                 "Define them at the top level of a module",
             )
 
+    def check_models(self, values: Iterable[object]) -> None:
+        """Warn of a Pydantic model whose parts come back as other classes, since only its plain fields are stored."""
+        left = list(islice(values, CHECKED_VALUES))
+        for value in left if len(self._warned) < WARNED_TYPES else ():
+            name = type(value).__module__, type(value).__name__
+            if not is_model(value):
+                left += islice(_items(value), CHECKED_VALUES - len(left))
+            elif name not in SAFE_MSGPACK_TYPES and name not in self._warned and (loss := _lost_part(value)):
+                self._warned.add(name)
+                _log.warning(
+                    "A %s inside the model %s is loaded as %s, since LangGraph stores only the fields of a model's "
+                    "parts. Make that model a dataclass, or declare the field as a union of the exact classes and %s",
+                    loss.given,
+                    name[1],
+                    loss.restored,
+                    ADD_FIELD,
+                )
+
     def check_loaded(
         self, serde: SerializerProtocol, channels: Iterable[Value], writes: Iterable[tuple[str, str, bytes]]
     ) -> None:
@@ -171,6 +197,23 @@ class Warnings:
         self._warned.update(names)
         classes = ", ".join(".".join(name) for name in names)
         _log.warning("The saver is storing objects of classes that %s: %s. %s", problem, classes, remedy)
+
+
+def _items(value: Any) -> Iterable[object]:
+    if isinstance(value, dict):
+        return value.values()
+    if isinstance(value, list | tuple):
+        return value
+    return parts_of(value).values() if dataclasses.is_dataclass(value) else ()
+
+
+def _lost_part(model: Any) -> Loss | None:
+    """Return an object in a model that gets another class if the model is created from its fields, as in a load."""
+    shape = named_shape(model)
+    if "parts" in shape:
+        with suppress(Exception):  # `check_loaded` reports a model that refuses its fields.
+            return next(lost_objects(type(model)(**model.model_dump(warnings=False)), shape), None)
+    return None
 
 
 def _rules(serde: SerializerProtocol) -> tuple[SerializerProtocol, Any]:

@@ -633,6 +633,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             pairs = self._kept_output(place.ns, checkpoint_id, pairs)
         blobs = [(channel, values.dump(self.serde, value)) for channel, value in pairs]
         self._warnings.check(self.serde, [blob for _, blob in blobs])
+        self._warnings.check_models(value for _, value in pairs)
         call = TaskWrites(checkpoint_id, task_id, task_path, blobs, {} if run is None else run.marks(checkpoint_id))
         raised = interrupts.open_interrupts((task_id, *pair) for pair in pairs).get(task_id, ())
         questions = [interrupts.question_of(self.serde, place, each) for each in raised if self._asks]
