@@ -13,6 +13,7 @@ import itertools
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from tallystick._model.conversion import stored_fields
 from tallystick._model.digests import digest_of
 from tallystick.errors import Conflict, Reason
 from tallystick.runs.losses import SCALARS
@@ -55,6 +56,12 @@ def classes_in(values: Iterable[Any]) -> str:
 def has_objects(classes: str) -> bool:
     """Return whether some marks stand for more than plain JSON."""
     return classes not in ("", _DICT)
+
+
+def has_lookalikes(allowed: Iterable[type]) -> bool:
+    """Return whether two of these classes have the same fields. All enums count as alike."""
+    fields = [frozenset(stored_fields(kind) or ()) for kind in set(allowed)]
+    return len(set(fields)) < len(fields)
 
 
 def replaced_marks(stored: str, own: str) -> set[str]:

@@ -63,7 +63,7 @@ from tallystick.runs.identity import (
 from tallystick.runs.lanes import count_call
 from tallystick.runs.lasting import marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
-from tallystick.runs.lookalikes import classes_in, has_objects
+from tallystick.runs.lookalikes import classes_in
 from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEPT, KEYED, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
 from tallystick.runs.races.contestants import (
@@ -312,7 +312,7 @@ class Replay:
                     await self.divergence.mix_ups.with_arguments(call)
                 if call.owner:
                     await self.divergence.mix_ups.check_owner(call)
-                if has_objects(call.classes):
+                if self.divergence.mix_ups.minds_classes(call):
                     await self.divergence.mix_ups.check_classes(call)
             if self.divergence.lost_tasks:
                 self.divergence.lost_tasks.check(call)
@@ -524,7 +524,7 @@ class Replay:
             count = scope.counts.take_first_free(
                 call.digest, call.given, await self.divergence.mix_ups.with_arguments(call)
             )
-        if not count and has_objects(call.classes) and call.digest in self.stored.digests:
+        if not count and call.digest in self.stored.digests and self.divergence.mix_ups.minds_classes(call):
             count = scope.counts.take_first_free(
                 call.digest, call.classes, await self.divergence.mix_ups.counts_for_classes(call)
             )

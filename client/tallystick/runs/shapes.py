@@ -66,9 +66,10 @@ class Shapes:
         shape = _describe(value, objects)
         if not objects:
             return shape, False
-        _name_classes(shape, objects)  # Even if the annotation finds them now, a deploy may widen or reorder a union.
         returns = functools.partial(self._returns, wanted, value, stored, shape)
-        if not (is_exact := returns()):
+        is_exact = returns()
+        _name_classes(shape, objects)  # Even if the annotation finds them now, a deploy may widen or reorder a union.
+        if not is_exact:
             _add_subclass_fields(value, stored, shape)
             is_exact = self._skip_validators(value, shape, objects, returns)
         with suppress(Exception):  # Validators may raise anything.

@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import aclosing, suppress
 from typing import Any
 
-from tallystick._model.conversion import stored_fields, to_json
+from tallystick._model.conversion import to_json
 from tallystick.errors import Denied, NotFound
-from tallystick.runs.lookalikes import classes_in, lookalike_run, other_class
+from tallystick.runs.lookalikes import classes_in, has_lookalikes, lookalike_run, other_class
 from tallystick.workflows.arguments import Arguments, without_details
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.store import WorkflowStore
@@ -20,8 +20,7 @@ async def check_no_lookalike_run(
     if not classes_in([*arguments.args, *arguments.kwargs.values()]):
         return
     allowed = {*workflow.classes()}
-    fields = [frozenset(names) for kind in allowed if (names := stored_fields(kind)) is not None]
-    if len(set(fields)) == len(fields):  # Most workflows end here, and read nothing.
+    if not has_lookalikes(allowed):  # Most workflows end here, and read nothing.
         return
     with suppress(Denied, NotFound):
         async with aclosing(store.unfinished_arguments(agent, workflow.name)) as texts:

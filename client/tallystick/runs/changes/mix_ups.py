@@ -17,7 +17,7 @@ from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origins
 from tallystick.runs.identity import EDIT_CONTEXT, EVENT_WAITS, call_name, call_parts
 from tallystick.runs.log import StoredStep
-from tallystick.runs.lookalikes import ADD_FIELD, other_class, replaced_marks
+from tallystick.runs.lookalikes import ADD_FIELD, has_lookalikes, has_objects, other_class, replaced_marks
 from tallystick.runs.notes import EDIT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
@@ -56,6 +56,7 @@ class MixUps:
         """By their digests and then their owners, the stored calls whose results have gone to other owners."""
         self._of_other_classes: dict[tuple[str, str], StoredCall] = {}
         """The same by their digests and the marks of their classes."""
+        self._is_unclear: dict[str, bool] = {}
 
     async def check_owner(self, call: Call) -> None:
         """Warn if a call gets what was stored for another object or closure. Other settings look the same."""
@@ -71,6 +72,17 @@ class MixUps:
         elif own := self._of_other_owners.pop(call.digest, {}).get(call.owner):
             # Later calls don't count, since a counter that the step raises passes through its stored values again.
             self._own_calls[call.name] = own
+
+    def minds_classes(self, call: Call) -> bool:
+        """Return whether the stored classes are worth reading. They aren't for a plain step with clear annotations."""
+        if not has_objects(call.classes):
+            return False
+        if call.effect or not call.step:
+            return True
+        if call.label not in self._is_unclear:
+            allowed = [*call.step.step.classes()]
+            self._is_unclear[call.label] = not allowed or has_lookalikes(allowed)
+        return self._is_unclear[call.label]
 
     async def counts_for_classes(self, call: Call) -> Iterator[int]:
         """Return the counts of equal calls, without those that were stored for another class of the annotation."""
