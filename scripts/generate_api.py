@@ -169,7 +169,7 @@ CONSTRUCTED: Final = frozenset(
 INTERNAL: Final = re.compile(
     r"""Claim\.end | Cursor\.(of|message) | KnownSchemas\.\w+ | Lease\.lose | Presence\.close | Question\.is_same
     | RegisterView\.slots | StepError\.of | Steps\.(loaded|whole|failed|forget) | TLS\.credentials
-    | TransactionPart\.(deletion|expect|make_ready|message) | Workflow\.(classes|restored|\w+_arguments)
+    | TransactionPart\.(deletion|expect|make_ready|message) | Workflow\.(classes|\w+_arguments)
     | \w+Keys\.(cached_key|key_for_reading|key_for_writing) | \w+View\.check""",
     re.VERBOSE,
 )

@@ -1404,7 +1404,8 @@ class Agent:
 
         Args:
             as_type: Return the message as this type, such as a Pydantic model or a union of dataclasses. An object then
-                arrives as it was sent. By default, the message is JSON.
+                arrives as it was sent, though a subclass inside a model needs `SerializeAsAny`. By default, the
+                message is JSON.
             timeout_s: How many seconds to wait, counted across restarts. By default, there is no limit. With 0, the
                 call only looks into the inbox.
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from tallystick.runs.notes import Note
     from tallystick.runs.races.contestants import Contestant
     from tallystick.runs.scope import Caller
-    from tallystick.runs.step_function import StepCall, StepFunction
+    from tallystick.runs.step_function import StepCall
 
 
 @dataclass(slots=True, eq=False)
@@ -36,7 +36,7 @@ class Call:
         tool_input: for a tool, the digest of the arguments that the model has chosen.
         owner: for a step or an edit, a digest of the names and ids that it brings along, but that don't identify it.
         classes: the marks of the classes in the values that identify it; see `lookalikes.py`.
-        once_step: the function of a step with `once_per`.
+        once_step: the function and the arguments of a step with `once_per`.
         once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
         once_given: for a step with `once_per` or an edit with a key, the digest of all its arguments.
         is_limited, is_exclusive: it is a step with a limit, or enters a block whose limit has a concurrency.
@@ -78,7 +78,7 @@ class Call:
     tool_input: str = ""
     owner: str = ""
     classes: str = ""
-    once_step: StepFunction | None = None
+    once_step: StepCall | None = None
     once_per: tuple[str, ...] | None = None
     once_given: str = ""
     is_limited: bool = False

@@ -29,8 +29,9 @@ from tallystick._model.json import JSON, PayloadRef, decode, dumps, encode
 from tallystick._model.shaped import Shape, Shaped, with_shape, without_shape
 from tallystick._util.signatures import annotation, field_annotations
 from tallystick.errors import Invalid, Reason
+from tallystick.runs.annotated_classes import allowed_classes
 from tallystick.runs.losses import SCALARS, Loss, first_loss, first_lost_key
-from tallystick.runs.shapes import Shapes, allowed_classes, lost_objects, marked_like
+from tallystick.runs.shapes import Shapes, lost_objects, marked_like
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -174,17 +175,28 @@ class Types:
             if "sent" in shape:
                 self._log(name, Loss(*shape["sent"]))
             return self._from_json.convert(wanted, plain) if checks_json else plain
-        restored = self.shapes.restore(wanted, plain, shape)
+        try:
+            restored = self.shapes.restore(wanted, plain, shape)
+        except ValueError:
+            if "fits" in shape and "rivals" in shape:  # As JSON, it would fail each `isinstance` without an error.
+                raise self._changed_class(name, "no longer fits the classes of its annotation") from None
+            raise
         if "has_classes" in shape and (loss := next(lost_objects(restored, shape), None)):
-            if gone := self.shapes.unclear_class(wanted, restored, plain, shape):
-                raise Invalid(
-                    f"{name if self._function is reader else f'{self._shown}: its {_place(name)}'} has a {gone}, "
-                    "which its annotation doesn't list, and several classes of the union fit that value. Add that "
-                    "class to the union, and retry the run. If you have renamed it, keep the earlier name for a "
-                    "subclass of the new class while runs are open"
-                )
+            if mistaken := self.shapes.mistaken_class(wanted, restored, plain, shape):
+                problem = f"has a value of type {mistaken.given}, which the run would get as {mistaken.restored}"
+                raise self._changed_class(name, problem)
             self._log(name, loss, _RENAMED if "fits" in shape else "")
+        elif name not in self._warned:
+            self._log(name, self.shapes.lost_keys(wanted, restored, plain, shape))
         return restored
+
+    def _changed_class(self, name: str, problem: str) -> Invalid:
+        what = name if self._function is reader else f"{self._shown}: its stored {_place(name)}"
+        return Invalid(
+            f"{what} {problem}. While runs are open, keep each class in the annotation, and give its new fields a "
+            "default. If you have renamed a class, keep the earlier name for a subclass of the new one. Then retry "
+            "the run"
+        )
 
     def classes(self, names: Iterable[str]) -> Iterator[type]:
         """Yield the models, dataclasses and enums that these parameters allow, at any depth."""

@@ -128,6 +128,9 @@ class RunLog(Protocol):
     async def find(self, name: str) -> StoredStep | None:
         """Return a step that was begun before, or None."""
 
+    async def used_prefixes(self, prefixes: Sequence[str]) -> list[str]:
+        """Return at least those prefixes that the name of a step has."""
+
 
 class DeferredBegin:
     """The begin of the first attempt at a step, whose function already runs."""

@@ -26,7 +26,12 @@ _MARK_CHARS: Final = 6
 
 def class_mark(kind: type) -> str:
     """Return what stands for a class in `Origin.classes`."""
-    return digest_of(kind.__name__)[:_MARK_CHARS]
+    return marks_of([kind.__name__])
+
+
+def marks_of(names: Iterable[str]) -> str:
+    """Return the marks of the classes with these names, with commas between them."""
+    return ",".join(sorted(digest_of(name)[:_MARK_CHARS] for name in set(names)))
 
 
 _DICT: Final = class_mark(dict)
@@ -50,7 +55,7 @@ def classes_in(values: Iterable[Any]) -> str:
                 kinds.add(kind)
                 names = getattr(kind, "model_fields", None) or getattr(kind, "__dataclass_fields__", ())
                 left += [getattr(each, name, None) for each in alike for name in names]
-    return ",".join(sorted(map(class_mark, kinds))) if len(kinds) <= _CLASSES else ""
+    return marks_of(kind.__name__ for kind in kinds) if len(kinds) <= _CLASSES else ""
 
 
 def has_objects(classes: str) -> bool:
@@ -79,8 +84,8 @@ def other_class(stored: str, own: str, allowed: Iterable[type]) -> str:
 def lookalike_run(agent: str, function: str, other: str) -> Conflict:
     """Return the error for a call of `agent.run` that would continue the run of another value."""
     return Conflict(
-        f"agent {agent!r} has an unfinished run of {function} for a {other} that has the same JSON as this argument, "
-        "so this call would get the result of that run",
+        f"agent {agent!r} has an unfinished run of {function} for a value of type {other} that has the same JSON as "
+        "this argument, so this call would get the result of that run",
         reason=Reason.RUN_CONFLICT,
         advice=f"Finish that run first, pass resume=False to begin a new one, or {ADD_FIELD}.",
     )

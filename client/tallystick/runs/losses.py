@@ -23,6 +23,7 @@ class Loss(NamedTuple):
     lacks_keys: bool = False
     is_unreadable: bool = False
     is_cut: bool = False
+    lacks_fields: bool = False
 
     def described(self, remedy: str) -> str:
         """Return what happens, and what to do about it. `remedy` says how to keep a type."""
@@ -35,6 +36,16 @@ class Loss(NamedTuple):
             return (
                 "a dict with keys that its annotation doesn't list, and a run gets it without them. "
                 "To keep them, annotate it as dict[str, Any]"
+            )
+        if self.lacks_fields and self.given == "dict":
+            return (
+                f"a dict that a run gets as {self.restored}, without the keys that this class lacks. To get the dict "
+                'instead, give that model extra="forbid" or a required field that distinguishes it'
+            )
+        if self.lacks_fields:
+            return (
+                f"a value with keys that are no fields of {self.restored}, and a run gets it without them. If you have "
+                "renamed a field, let the class also accept its earlier name"
             )
         if self.is_cut:
             return (

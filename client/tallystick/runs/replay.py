@@ -40,7 +40,7 @@ from tallystick.runs.call import Call
 from tallystick.runs.changes.added_effects import AddedEffects
 from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.changes.divergence import Divergence
-from tallystick.runs.changes.former_calls import find_former, find_respelled
+from tallystick.runs.changes.former_calls import find_former, find_respelled, former_once_name
 from tallystick.runs.changes.lost_changes import LostChanges
 from tallystick.runs.changes.lost_questions import call_with_answers
 from tallystick.runs.changes.newest_outcomes import NewestOutcomes
@@ -63,7 +63,7 @@ from tallystick.runs.identity import (
 from tallystick.runs.lanes import count_call
 from tallystick.runs.lasting import marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
-from tallystick.runs.lookalikes import classes_in
+from tallystick.runs.lookalikes import classes_in, has_objects
 from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEPT, KEYED, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
 from tallystick.runs.races.contestants import (
@@ -468,6 +468,9 @@ class Replay:
             call.classes = classes_in(call.step.arguments[name] for name in call.step.identity)
         elif call.values and (call.values.is_sent or call.label.startswith(CHILD)):
             call.classes = classes_in([call.values.objects])
+        elif (once := call.once_step) and has_objects(call.classes):
+            call.name = await former_once_name(once.step, once.once_values, self.log, self.origins) or call.name
+            call.digest = digest_of([call.name, scope.inside])
         if call.is_question and scope.asked_done:
             _, call.count, wait = await self.questions.choose(caller, call.digest)
         # After `done()` a former call takes no count, since that may be the count of a later equal call.

@@ -21,7 +21,7 @@ from tallystick.errors import Invalid
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
-from tallystick.runs.changes.former_calls import Values
+from tallystick.runs.changes.former_calls import Values, former_once_name
 from tallystick.runs.identity import (
     IN_LOOP,
     STEP,
@@ -277,10 +277,12 @@ class Run:
         name = step.once_name(values)
 
         async def look(_key: str = "") -> bool:
-            begun = await self.replay.log.find(name)
+            log, classes = self.replay.log, step.once_classes(values)
+            former = await former_once_name(step, values, log, self.replay.origins) if has_objects(classes) else None
+            begun = await log.find(former or name)
             if begun is None or not begun.is_completed:
                 return False
-            if has_objects(classes := step.once_classes(values)):
+            if has_objects(classes):
                 await self.replay.divergence.mix_ups.check_once_classes(scope, step, classes, begun)
             self.replay.origins.add_done(digest_of(name), begun.ended_seq)
             return True

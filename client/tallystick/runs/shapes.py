@@ -1,12 +1,14 @@
 """The shape of a value: what its JSON doesn't say, and is stored beside it so that the value comes back as it was.
 
 The JSON itself can't change, since it identifies calls and runs. A shape has only positions and the names of classes,
-fields and time zones. It is a tree of dicts with these keys:
+fields, members of enums and time zones. It is a tree of dicts with these keys:
 
     parts     the shapes of an object's fields by name. An object is a Pydantic model or a dataclass.
     items     the shapes of a container's items, in the order of `parts_of`
     keys      the shapes of a dict's keys, in the same order
     zone      the name of a datetime's `ZoneInfo`
+    enum      the names of an enum and of its member
+    dict      it is a plain dict, although a union in its annotation has a class too
     class     the name of an object's class
     unset     the fields of a model that were never set
     set       those that were set, but that validation doesn't find under their alias
@@ -16,6 +18,7 @@ fields and time zones. It is a tree of dicts with these keys:
 
 The root has `has_classes` if the tree names any, and `sent` with the `Loss` of a receiver that takes plain JSON. It has
 `fits` if the value got its classes back when it was stored, so that only a deploy can have taken one away.
+`rivals` then lists the other classes in its unions: none of them can be the new name of a stored class.
 
 A value that was stored without a shape comes back as it did in 0.3.0, so that an open run makes the same calls again.
 """
@@ -24,25 +27,33 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import types
-import typing
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from enum import Enum
+from types import MappingProxyType
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
 from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, stored_fields, to_json
 from tallystick._model.json import JSON, MAX_DEPTH, decode, dumps
 from tallystick._model.shaped import Shape
-from tallystick._util.signatures import field_annotations
 from tallystick.errors import Invalid
+from tallystick.runs.annotated_classes import (
+    Union,
+    allowed_classes,
+    field_annotations,
+    outermost_classes,
+    unions_in,
+    with_subclasses,
+)
 from tallystick.runs.losses import SCALARS, Loss, first_loss
 
 Convert = Callable[[Any, JSON], object]
 _Objects = list[tuple[Any, Shape]]
-_UNIONS: Final = (typing.Union, types.UnionType)
+
+_RIVALS: Final = 20
+"""A shape names the other members of its annotation's unions if there are at most this many."""
 
 
 class Shapes:
@@ -56,6 +67,7 @@ class Shapes:
     def __init__(self, validate: Convert, assemble: Convert) -> None:
         self._validate, self._assemble = validate, assemble
         self._classes: dict[int, tuple[object, dict[str, type]]] = {}
+        self._choices: dict[int, tuple[object, list[Union], dict[str, Any]]] = {}
 
     def shape_as(self, wanted: object, value: object, stored: JSON) -> tuple[Shape, bool]:
         """Return the shape of a value for an annotation, and whether the value is known to come back unchanged.
@@ -63,7 +75,8 @@ class Shapes:
         `stored` gains the fields of subclasses that Pydantic has left out.
         """
         objects: _Objects = []
-        shape = _describe(value, objects)
+        unions, _ = self._choices_in(wanted)
+        shape = _describe(value, objects, marks_dicts=any(each.mapping for each in unions))
         if not objects:
             return shape, False
         returns = functools.partial(self._returns, wanted, value, stored, shape)
@@ -75,6 +88,9 @@ class Shapes:
         with suppress(Exception):  # Validators may raise anything.
             if is_exact or _has_same_classes(self.restore(wanted, decode(dumps(stored)), shape), shape):
                 shape["fits"] = True
+        rivals = {kind.__name__ for each in unions for kind in each.classes}
+        if 1 < len(rivals) <= _RIVALS:
+            shape["rivals"] = sorted(rivals)
         return shape, is_exact
 
     def shape_of(self, value: object) -> Shape:
@@ -100,34 +116,81 @@ class Shapes:
 
     def restore(self, wanted: object, value: JSON, shape: Shape) -> object:
         """Return JSON as a type. Raises `ValueError` if it doesn't fit."""
+        restored = self._with_classes(wanted, value, shape)
+        return _marked(restored, shape, self._chosen_otherwise(wanted, restored, value, shape))
+
+    def _with_classes(self, wanted: object, value: JSON, shape: Shape) -> object:
         if "has_classes" in shape and _has_as_is(shape):
-            return _marked(self._built(wanted, value, shape), shape)
+            return self._built(wanted, value, shape)
         try:
             valid = self._validate(wanted, value)
         except ValueError:  # A base class may refuse the fields of its subclass.
-            if _class_names(shape) <= {kind.__name__ for kind in _classes_in(wanted, {})}:
+            if _outermost_names(shape) <= {kind.__name__ for kind in outermost_classes(wanted)}:
                 raise
             valid = self._built(wanted, value, shape)
         if "has_classes" in shape and not _has_same_classes(valid, shape):
             with suppress(ValueError):  # Validation converts more, such as the text of a number.
                 valid = self._built(wanted, value, shape)
-        return _marked(valid, shape)
+        return valid
 
-    def unclear_class(self, wanted: object, restored: object, value: JSON, shape: Shape) -> str:
-        """Return a stored class that is missing from a union in which several members fit its JSON, or "".
+    def _choices_in(self, wanted: object) -> tuple[list[Union], dict[str, Any]]:
+        """Return the unions of an annotation, and its enums by name."""
+        if id(wanted) not in self._choices:
+            enums = {kind.__name__: kind for kind in allowed_classes(wanted) if issubclass(kind, Enum)}
+            self._choices[id(wanted)] = wanted, unions_in(wanted), enums
+        return self._choices[id(wanted)][1:]
 
-        A value that has never had a class of the union gets the best fit, unless those members have the same fields.
+    def _mapping_beside(self, wanted: object, kind: type) -> object:
+        """Return the member that takes a dict in a union with this class, or None."""
+        return next((it.mapping for it in self._choices_in(wanted)[0] if it.mapping and kind in it.classes), None)
+
+    def _chosen_otherwise(self, wanted: object, restored: object, value: JSON, shape: Shape) -> dict[int, object]:
+        """Return, by the ids of their shapes, the enums and dicts that validation has taken for something else."""
+        (unions, enums), found = self._choices_in(wanted), dict[int, object]()
+        for each, stored, inner in _with_json(restored, value, shape) if unions or enums else ():
+            if "enum" in inner and (kind := enums.get(inner["enum"][0])):
+                with suppress(ValueError):  # Its name counts first, since `auto()` renumbers members.
+                    member = inner["enum"][1]
+                    found[id(inner)] = kind[member] if member in kind.__members__ else kind(stored)
+            elif "dict" in inner and (mapping := self._mapping_beside(wanted, type(each))):
+                with suppress(ValueError):
+                    found[id(inner)] = self._validate(mapping, stored)
+        return found
+
+    def mistaken_class(self, wanted: object, restored: object, value: JSON, shape: Shape) -> Loss | None:
+        """Return a stored object that has got another class, if that can't just be its new name.
+
+        A value that has never had a class of its union gets the best fit, unless several have the same fields.
         """
-        unions = (each for each in _annotations_in(wanted, {}, is_deep=True) if typing.get_origin(each) in _UNIONS)
-        lost = [each for each in _with_json(restored, value, shape) if _is_of_other_class(each[0], each[2])]
-        for members in ([*_classes_in(each, {})] for each in unions):
-            for each, stored, inner in lost:
-                others = [kind for kind in members if kind is not type(each)] if type(each) in members else []
-                if "fits" not in shape:
-                    others = [kind for kind in others if stored_fields(kind) == stored_fields(type(each))]
-                if "cut" not in inner and any(self._takes(kind, stored) for kind in others):
-                    return str(inner["class"])
-        return ""
+        for each, stored, inner in _with_json(restored, value, shape):
+            kind = type(each)
+            if not _is_of_other_class(each, inner) or "cut" in inner or stored_fields(kind) is None:
+                continue
+            others = {it for union in self._choices_in(wanted)[0] if kind in union.classes for it in union.classes}
+            others.discard(kind)
+            is_mistaken = inner["class"] in {it.__name__ for it in others}  # It no longer takes its stored fields.
+            if "fits" in shape:
+                is_mistaken = is_mistaken or kind.__name__ in shape.get("rivals", ()) or _lacks_keys(each, stored)
+            else:
+                others = {it for it in others if stored_fields(it) == stored_fields(kind)}
+            if is_mistaken or any(self._takes(it, stored) for it in others):
+                return Loss(inner["class"], kind.__name__)
+        return None
+
+    def lost_keys(self, wanted: object, restored: object, value: JSON, shape: Shape) -> Loss | None:
+        """Return an object that lacks stored keys: a deploy has removed a field, or a union took a dict for it."""
+        if not (has_classes := "has_classes" in shape):
+            if not any(each.mapping for each in self._choices_in(wanted)[0]):
+                return None
+            shape = named_shape(restored)
+        for each, stored, inner in _with_json(restored, value, shape):
+            if (
+                "class" in inner
+                and _lacks_keys(each, stored)
+                and (has_classes or self._mapping_beside(wanted, type(each)))
+            ):
+                return Loss(inner["class"] if has_classes else "dict", type(each).__name__, lacks_fields=True)
+        return None
 
     def _takes(self, kind: type, value: JSON) -> bool:
         with suppress(Exception):
@@ -182,10 +245,10 @@ class Shapes:
 
     def _class(self, wanted: object, name: str) -> type | None:
         if id(wanted) not in self._classes:  # Not every annotation can be hashed.
-            self._classes[id(wanted)] = wanted, {kind.__name__: kind for kind in _classes_in(wanted, {})}
+            self._classes[id(wanted)] = wanted, {kind.__name__: kind for kind in outermost_classes(wanted)}
         known = self._classes[id(wanted)][1]
         if name not in known:
-            family = _with_subclasses(known.values())
+            family = with_subclasses(known.values())
             # A class with slots is made twice, and the later one counts.
             named = {(kind.__module__, kind.__qualname__): kind for kind in family if kind.__name__ == name}
             if len(named) == 1:
@@ -197,7 +260,7 @@ class Shapes:
             return self._model(kind, value, shape)
         if not isinstance(value, dict):
             return self._validate(kind, value)
-        wanted, parts = _field_annotations(kind), shape.get("parts", {})
+        wanted, parts = field_annotations(kind), shape.get("parts", {})
         given = {
             name: self._with_objects((wanted.get(name), *outer), item, parts.get(name, {}))
             for name, item in value.items()
@@ -243,11 +306,12 @@ def lost_objects(restored: object, shape: Shape) -> Iterator[Loss]:
         yield Loss(_plain_name(shape.get("class", name)), name, is_cut="cut" in shape)
 
 
-def allowed_classes(wanted: object) -> list[type]:
-    """Return the models, dataclasses and enums in an annotation and in their fields, with their subclasses."""
-    found = (typing.get_origin(each) or each for each in _annotations_in(wanted, {}, is_deep=True))
-    kinds = [each for each in found if isinstance(each, type)]
-    return _with_subclasses(each for each in kinds if issubclass(each, Enum) or stored_fields(each) is not None)
+def class_names(shape: Shape) -> Iterator[str]:
+    """Yield the names of the classes and enums in a shape."""
+    if name := shape.get("class") or shape.get("enum", [""])[0]:
+        yield name
+    for inner in _inner(shape).values():
+        yield from class_names(inner)
 
 
 def with_subclass_fields(value: object) -> JSON:
@@ -297,11 +361,13 @@ def _is_of_other_class(restored: object, shape: Shape) -> bool:
     return "class" in shape and _plain_name(shape["class"]) != _plain_name(type(restored).__name__)
 
 
-def _with_subclasses(kinds: Iterable[type]) -> list[type]:
-    family = list(kinds)
-    for kind in family:
-        family += type.__subclasses__(kind)
-    return family
+def _lacks_keys(restored: object, stored: JSON) -> bool:
+    names = stored_fields(type(restored))
+    if names is None or not isinstance(stored, dict) or not stored.keys() - names:
+        return False
+    with suppress(Exception):  # Aliases, extra fields and serializers also give it other keys.
+        return isinstance(own := to_json(restored), dict) and len(own.keys() & stored.keys()) < len(stored)
+    return False
 
 
 def _json_name(value: Any, name: str) -> str:
@@ -344,18 +410,21 @@ def _has_same_classes(restored: object, shape: Shape) -> bool:
     return all(each.given == each.restored for each in lost_objects(restored, shape))
 
 
-def _describe(value: Any, objects: _Objects, outer: tuple[int, ...] = ()) -> Shape:
-    """Return the unset fields and time zones of a value, and add its objects to `objects`."""
+def _describe(value: Any, objects: _Objects, outer: tuple[int, ...] = (), *, marks_dicts: bool = False) -> Shape:
+    """Return the unset fields, enums and time zones of a value, and add its objects to `objects`."""
+    if isinstance(value, Enum):
+        return {"enum": [type(value).__name__, value.name]}
     if isinstance(value, datetime):
         return {"zone": value.tzinfo.key} if isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key else {}
     if type(value) in SCALARS or id(value) in outer or len(outer) >= MAX_DEPTH:  # A serializer may leave out a cycle.
         return {}
-    shape: Shape = {}
+    shape: Shape = {"dict": True} if marks_dicts and isinstance(value, dict) else {}
     parts, shapes, outer = parts_of(value), {}, (*outer, id(value))
     for key, part in parts.items():
-        count = len(objects)
-        if type(part) not in SCALARS and ((inner := _describe(part, objects, outer)) or len(objects) > count):
-            shapes[key] = inner
+        if type(part) not in SCALARS:
+            count, inner = len(objects), _describe(part, objects, outer, marks_dicts=marks_dicts)
+            if inner or len(objects) > count:
+                shapes[key] = inner
     if stored_fields(type(value)) is not None:
         objects.append((value, shape))
         if shapes:
@@ -400,8 +469,8 @@ def _is_generic(value: object) -> bool:
     return bool(getattr(type(value), "__parameters__", ()))
 
 
-def _class_names(shape: Shape) -> set[str]:
-    return {shape["class"]} if "class" in shape else set().union(*map(_class_names, shape.get("items", ())))
+def _outermost_names(shape: Shape) -> set[str]:
+    return {shape["class"]} if "class" in shape else set().union(*map(_outermost_names, shape.get("items", ())))
 
 
 def _has_as_is(shape: Shape) -> bool:
@@ -422,45 +491,20 @@ def _default(field: dataclasses.Field[object]) -> object:
     return default
 
 
-_field_annotations: Callable[[type], dict[str, object]] = functools.lru_cache(maxsize=1000)(field_annotations)
-
-
-def _classes_in(wanted: Any, seen: dict[int, object]) -> Iterator[type]:
-    """Yield the outermost models and dataclasses of an annotation."""
-    for each in _annotations_in(wanted, seen, is_deep=False):
-        if isinstance(origin := typing.get_origin(each) or each, type) and stored_fields(origin) is not None:
-            yield origin
-
-
-def _annotations_in(wanted: Any, seen: dict[int, object], *, is_deep: bool) -> Iterator[Any]:
-    """Yield an annotation and those within it. `is_deep` adds the fields of its models and dataclasses."""
-    if id(wanted) in seen:
-        return
-    seen[id(wanted)] = wanted
-    yield wanted
-    inner, origin = list(typing.get_args(wanted)), typing.get_origin(wanted) or wanted
-    if type(origin).__name__ == "TypeAliasType":
-        inner.append(origin.__value__)
-    elif isinstance(origin, type) and stored_fields(origin) is not None:
-        if is_deep and hasattr(origin, "model_fields"):
-            inner += [field.annotation for field in origin.model_fields.values()]
-        elif is_deep:
-            inner += _field_annotations(origin).values()
-    elif isinstance(origin, type) and issubclass(origin, dict | tuple):
-        inner += _field_annotations(origin).values()
-    for each in inner:
-        yield from _annotations_in(each, seen, is_deep=is_deep)
-
-
-def _marked(value: Any, shape: Shape) -> Any:
-    """Give a restored value its unset fields and time zones. Its JSON stays the same."""
+def _marked(value: Any, shape: Shape, replaced: Mapping[int, object] = MappingProxyType({})) -> Any:
+    """Give a restored value its unset fields and time zones. `replaced` has new parts by the ids of their shapes."""
+    value = replaced.get(id(shape), value)
     if "zone" in shape and isinstance(value, datetime):
         return _in_zone(value, shape["zone"])
     if is_model(value):
         value.model_fields_set.difference_update(shape.get("unset", ()))
         if "set" in shape:
             value.model_fields_set.update(type(value).model_fields.keys() & shape["set"])
-    changed = {key: new for key, part, inner in _with_shapes(value, shape) if (new := _marked(part, inner)) is not part}
+    changed = {
+        key: new
+        for key, part, inner in _with_shapes(value, shape)
+        if (new := _marked(part, inner, replaced)) is not part
+    }
     if "parts" in shape:
         for name, part in changed.items():
             object.__setattr__(value, name, part)  # It may be frozen, or validate assignments.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import orjson
 
 from tallystick._inspection.closures import file_of
-from tallystick._model.conversion import argument_json, is_argument, to_json
+from tallystick._model.conversion import argument_json, is_argument, stored_fields, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped
@@ -218,27 +218,40 @@ class StepCall:
         names = self.step.identified_by
         return self.given if names is None else {name: self.given[name] for name in names if name in self.given}
 
+    @property
+    def once_values(self) -> list[object]:
+        """The arguments that `once_per` names."""
+        return [self.arguments[name] for name in self.step.once_per]
+
     def once_name(self) -> str:
         """Return the name of a step that happens once."""
-        return self.step.once_name([self.arguments[name] for name in self.step.once_per])
+        return self.step.once_name(self.once_values)
 
     def to_record(self) -> dict[str, JSON]:
         """Return the arguments together with their shapes, for `with_given`."""
         types = self.step.types
-        typed = [name for name in self.arguments if name in self.given and not types.is_json(name)]
+        typed = [name for name in self.arguments if name in self.given and not self._types_of(name).is_json(name)]
         shapes = {name: shape for name in typed if (shape := types.shapes.shape_of(self.arguments[name]))}
         return {**self.given, _SHAPES: orjson.dumps(shapes).decode()} if shapes else self.given
 
     def with_given(self, recorded: Mapping[str, JSON]) -> StepCall:
         """Return the call with recorded arguments, or itself if it has those. Equal ones keep their objects."""
-        convert, given = self.step.types.convert, dict(recorded)
+        given = dict(recorded)
         shapes = orjson.loads(str(given.pop(_SHAPES, "{}")))
         if digest_of(given) == self.digest:
             return self
         shared = given.keys() & self.given.keys()
         others = [name for name in shared if digest_of(given[name]) != digest_of(self.given[name])]
-        stored = {name: convert(name, Shaped(given[name], shapes.get(name, {}))) for name in others}
+        stored = {
+            name: self._types_of(name).convert(name, Shaped(given[name], shapes.get(name, {}))) for name in others
+        }
         return replace(self, arguments={**self.arguments, **stored}, given={**self.given, **given})
+
+    def _types_of(self, name: str) -> Types:
+        """A model or a dataclass without an annotation comes back as the class of this call's own argument."""
+        types, kind = self.step.types, type(self.arguments[name])
+        is_untyped = types.is_json(name) and stored_fields(kind) is not None
+        return Types(self.step.function, **{name: kind}) if is_untyped else types
 
     def bound(self, filled: Mapping[str, object]) -> inspect.BoundArguments:
         """Return the arguments for the function, with the parameters that the run fills."""

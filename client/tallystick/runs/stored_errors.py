@@ -12,10 +12,12 @@ import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache, partial
 from itertools import islice
 from types import MemberDescriptorType
 from typing import Any, Final, NoReturn, cast
 
+from tallystick._model.conversion import is_model, stored_fields
 from tallystick._model.json import JSON, PAYLOAD, decode, dumps, encode
 from tallystick.errors import Invalid
 from tallystick.runs.identity import module_name
@@ -48,6 +50,9 @@ _HARMLESS_HEADER: Final = re.compile(
     r"retry-after(-ms)?|x-should-retry|content-type|date|(x-)?request-id|(x-|anthropic-)?rate-?limit(-[a-z-]+)?"
 )
 """Of the headers in an error, only these are stored."""
+
+_CLASS: Final = "__class__"
+"""Among the fields of an object: the names of its class and of the script, and whether no field is missing."""
 
 _PYDANTIC: Final = ["pydantic_core._pydantic_core", "ValidationError"]
 
@@ -220,9 +225,18 @@ class _Remains:
     """An object within a remembered error. It has the fields that were JSON, and refuses everything else."""
 
     def __init__(self, place: str, stored: list[Any], fields: dict[str, object], others: list[str] | None) -> None:
+        self.__kind = cache(partial(_class_of_object, fields.pop(_CLASS, None)))
         vars(self).update(fields)
         self.__place, self.__others = place, others
         self.__stored__ = stored
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """`isinstance` and `match` read this, so they take the same branch as they did for the object itself."""
+        return self.__kind() or type(self)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _rebuilt, (self.__stored__, self.__place)
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_") or (self.__others is not None and name not in self.__others):
@@ -325,6 +339,10 @@ def _described(value: object, depth: int) -> list[Any]:
     fields = {name: _stored_field(name, each, _DEPTH) for name, each in islice(public, PARTS)}
     kept = {name: each for name, each in fields.items() if each != ["lost"]}
     others = [name for name in dir(value) if _is_name(name) and not name.startswith("_") and name not in kept]
+    kind = type(value)
+    is_record = (names := stored_fields(kind)) is not None and fields.keys() == set(names)
+    is_whole = is_record and fields == kept and not _has_private_fields(value)
+    kept[_CLASS] = ["json", [*_class_name(kind), module_name(kind), is_whole]]  # 0.3.0 takes it for a field.
     is_true = not (hasattr(value, "__bool__") or hasattr(value, "__len__"))
     return ["object", kept, others if len(others) <= PARTS else None, is_true]
 
@@ -345,8 +363,38 @@ def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
             return tuple(_rebuilt(each, place, script) for each in items)
         case ["object", fields, others, is_true]:
             rebuilt = {name: _rebuilt(each, name, script) for name, each in fields.items()}
+            if (record := _whole_record(rebuilt)) is not None:
+                return record
             return (_TrueRemains if is_true else _Remains)(place.lstrip("_"), stored, rebuilt, others)
     return _Remains(place.lstrip("_"), stored, {}, None)
+
+
+def _has_private_fields(value: object) -> bool:
+    if is_model(value):
+        return bool(cast("Any", value).__private_attributes__ or cast("Any", value).model_extra)
+    return any(name.startswith("_") for name, _ in _fields(value))
+
+
+def _class_of_object(described: Any) -> Any:
+    return _find_class(described[:2], object, described[2]) if isinstance(described, list) else None
+
+
+def _whole_record(stored: dict[str, Any]) -> object:
+    """Return a model or a dataclass if all its fields were stored, and its class still has just these."""
+    fields = stored.copy()
+    described = fields.pop(_CLASS, None)
+    if not (isinstance(described, list) and described[3] and (kind := _class_of_object(described))):
+        return None
+    if (names := stored_fields(kind)) is None or fields.keys() != set(names):
+        return None
+    with suppress(Exception):
+        record = kind.model_construct() if hasattr(kind, "model_construct") else object.__new__(kind)
+        for name, value in fields.items():
+            object.__setattr__(record, name, value)
+        if is_model(record):
+            record.model_fields_set.update(fields)
+        return record
+    return None
 
 
 def _is_json(value: Any) -> bool:

@@ -49,7 +49,7 @@ def swap_problem(call: Call, remedy: str = "") -> str:
     run = call.caller.scope.run
     if not remedy and call.label == ASK:
         remedy = "Say in each question what it is about, or give each an `id`"
-    remedy = remedy or "Give each call different arguments, since `self` and closures don't count"
+    remedy = remedy or "Give each call different arguments, since their classes, `self` and closures don't count"
     whose = f"workflow {run.workflow}" if run.workflow else f"a run of agent {run.agent[1]}"
     check = " This run has been replayed, so check whether that has happened." if run.replay.is_replay else ""
     return (

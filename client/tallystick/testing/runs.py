@@ -305,6 +305,9 @@ class _Memory:
     async def state(self) -> JSON:
         return decode(encode(self._state))
 
+    async def used_prefixes(self, prefixes: Sequence[str]) -> list[str]:
+        return list(prefixes)
+
     async def find(self, name: str) -> StoredStep | None:
         return (
             StoredStep(is_completed=True, result=decode_result(self._results[name])) if name in self._results else None

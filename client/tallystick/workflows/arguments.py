@@ -17,11 +17,14 @@ from typing import Any, Final, NamedTuple, cast
 
 import orjson
 
-from tallystick._model.conversion import check_no_masked_secret, sent_json
+from tallystick._model.conversion import check_no_masked_secret, sent_json, to_json
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped
-from tallystick.runs.changes.former_calls import Values
+from tallystick.runs.changes.former_calls import Values, former_runs, has_classes
 from tallystick.runs.json_conversion import Types, sent_shape
+from tallystick.runs.lookalikes import marks_of
+from tallystick.runs.shapes import class_names
 
 TRACE: Final = "trace"
 
@@ -76,6 +79,18 @@ class Arguments(NamedTuple):
             {"args": self.args, "kwargs": {name: self.kwargs[name] for name in sorted(self.kwargs)}}, self.identity
         )
 
+    def former_identities(self) -> dict[str, set[str]]:
+        """Return the digests that `identity` had before a class gained optional fields, each with those classes."""
+        return former_runs(self.values.objects, to_json(self.identity), digest_of)
+
+    def as_stored(self, stored: Any, formers: Mapping[str, set[str]]) -> Arguments | None:
+        """Return these arguments with the identity of a stored run, or None if its JSON says that they are others."""
+        identity = cast("dict[str, JSON]", without_details(stored))
+        if (digest := digest_of(to_json(identity))) == digest_of(to_json(self.identity)):
+            return self
+        is_former = digest in formers and has_classes(classes_of(stored), formers[digest])
+        return self._replace(identity=identity) if is_former else None
+
     def to_store(self) -> JSON:
         """Return the JSON to store. A replay doesn't call this, so it isn't refused what an earlier version allowed.
 
@@ -98,6 +113,11 @@ def read_arguments(stored: Any) -> tuple[list[Any], dict[str, Any]]:
 
     values = [read(at, value) for at, value in _by_place(args, kwargs).items()]
     return values[: len(args)], dict(zip(kwargs, values[len(args) :], strict=True))
+
+
+def classes_of(stored: Any) -> str:
+    """Return the marks of the classes in stored arguments, or in their details. 0.3.0 stored none."""
+    return marks_of(name for text in stored.get("shapes", {}).values() for name in class_names(orjson.loads(text)))
 
 
 def without_details(stored: JSON) -> JSON:

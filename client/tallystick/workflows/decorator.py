@@ -7,7 +7,6 @@ import functools
 import inspect
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import suppress
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
@@ -121,17 +120,6 @@ class Workflow(Generic[ResultT]):
     def classes(self) -> Iterator[type]:
         """Yield the classes that the annotations of its parameters allow, at any depth."""
         return self.types.classes(self._signature.parameters)
-
-    def restored(self, stored: JSON) -> list[object]:
-        """Return those of the stored arguments that fit their annotations, as objects."""
-        found: list[object] = []
-
-        def restore(name: str, value: Any) -> None:
-            with suppress(ValueError):
-                found.append(self.types.validate(name, value.value if isinstance(value, Input) else value))
-
-        self._mapped(None, *read_arguments(stored), restore)
-        return found
 
     def _argument(self, name: str, stored: Any, *, is_strict: bool, fill: Callable[..., Any] | None) -> object:
         given = stored.value if isinstance(stored, Input) else stored

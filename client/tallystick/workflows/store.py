@@ -27,6 +27,7 @@ from tallystick.errors import Denied, Invalid, NotFound, Reason, Refused, Unavai
 from tallystick.payloads.payloads import Payloads
 from tallystick.runs.identity import NOTE
 from tallystick.runs.large_results import LargeResults
+from tallystick.runs.lookalikes import replaced_marks
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.questions import Questions
 from tallystick.runs.retries.failures import EFFECT_AFTER
@@ -35,7 +36,7 @@ from tallystick.runs.stored_errors import rebuilt_error, stored_error_text
 from tallystick.runs.unsaved_turns import turn_warnings
 from tallystick.secrets.escaping import as_written, may_have_references
 from tallystick.v1 import common_pb2, workflow_pb2
-from tallystick.workflows.arguments import Arguments, without_details
+from tallystick.workflows.arguments import Arguments, classes_of, without_details
 from tallystick.workflows.values import (
     STATUSES,
     RunInfo,
@@ -225,7 +226,28 @@ class WorkflowStore:
         return response.run
 
     async def start(self, request: workflow_pb2.StartRunRequest, arguments: Arguments) -> workflow_pb2.RunResponse:
-        return await self.start_with_texts(request, *self.texts_of(arguments))
+        """Start a run. If its id is known, the classes in its arguments count beside their JSON."""
+        own = "" if request.continues else classes_of(arguments.details)
+        try:
+            started = await self.start_with_texts(request, *self.texts_of(arguments))
+        except Invalid as error:
+            stored = await self._arguments_of(request) if own and error.reason is Reason.KEY_REUSED else None
+            if not (stored and (former := arguments.as_stored(stored, arguments.former_identities()))):
+                raise
+            started = await self.start_with_texts(request, *self.texts_of(former))
+        if own and started.replayed and replaced_marks(classes_of(await self._arguments_of(request)), own):
+            raise Invalid(
+                f"agent {request.agent.agent!r} already has a run {request.id!r} whose arguments have the same JSON, "
+                "but another class",
+                reason=Reason.KEY_REUSED,
+                metadata={"run": request.id},
+            )
+        return started
+
+    async def _arguments_of(self, request: workflow_pb2.StartRunRequest) -> JSON:
+        with suppress(Denied, NotFound):
+            return await self.load((await self.get(request.agent.agent, request.id)).run.arguments)
+        return {}
 
     async def start_with_texts(
         self, request: workflow_pb2.StartRunRequest, text: bytes, detailed: bytes

@@ -30,7 +30,7 @@ from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import UNDER_TEST, Blocking, Execution, check_no_budget, current_execution
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.hold import BEFORE_RESULTS
-from tallystick.workflows.lookalike_runs import check_no_lookalike_run
+from tallystick.workflows.lookalike_runs import arguments_to_continue
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.places import share_places
 from tallystick.workflows.store import WorkflowStore
@@ -448,12 +448,11 @@ async def run_here(
         request.reserves = True
         if execution is not None and request.HasField("parent"):
             request.inherits_cancel = not execution.cancellation.is_delivered
-        if request.continues:
-            await check_no_lookalike_run(store, workflow, agent, arguments)
-        answer = await store.start(request, arguments)
+        given = await arguments_to_continue(store, workflow, agent, arguments) if request.continues else arguments
+        answer = await store.start(request, given)
         started = answer.run
         if request.continues and answer.replayed:  # Another caller may have come at the same moment.
-            await check_no_lookalike_run(store, workflow, agent, arguments)
+            await arguments_to_continue(store, workflow, agent, arguments)
         if key and started.status == workflow_pb2.RUN_STATUS_FAILED:  # The calling run tries this call again.
             await store.retry(agent, started.id, started.retries)
         for held in filter(is_hold, started.questions):  # This wakes it, since the caller may have other code.

@@ -70,4 +70,4 @@ def test_a_part_of_a_model_that_will_be_loaded_as_another_class_gets_a_warning(c
             await saver.aput_writes(config, [("verdicts", [{"first": Verdict(choice=kind(note=""))}])], task)
 
     simulate(scenario)
-    assert caplog.text.count("A Reject inside the model Verdict is loaded as Approve") == warnings
+    assert caplog.text.count("The Reject inside the model Verdict is loaded as Approve") == warnings

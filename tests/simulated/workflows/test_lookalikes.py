@@ -1,7 +1,7 @@
 """Values of different classes can have the same JSON, and a run must not take one for the other."""
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 
 import pytest
 from pydantic import BaseModel
@@ -88,7 +88,9 @@ async def test_one_run_cannot_pass_both_values_to_once_per(cluster, client, pair
 @simulated()
 async def test_a_later_run_cannot_pass_the_other_class_of_the_annotation(cluster, client, pair, how):
     await client.agent("a").run(books_once, pair, [0])
-    with pytest.raises(tallystick.Invalid, match=f"was called with a {happened[0]} that has the same JSON"):
+    with pytest.raises(
+        tallystick.Invalid, match=f"was called with a value of type {happened[0]} that has the same JSON"
+    ):
         await client.agent("a").run(books_once, pair, [1], how)
 
 
@@ -97,7 +99,7 @@ async def test_the_other_class_does_not_get_the_key_of_an_unfinished_call(cluste
     happened.append("outage")
     with pytest.raises(ValueError):  # noqa: PT011
         await client.agent("a").run(books_once, "dataclasses", [0])
-    with pytest.raises(tallystick.Invalid, match="was called with a Charge"):
+    with pytest.raises(tallystick.Invalid, match="was called with a value of type Charge"):
         await client.agent("a").run(books_once, "dataclasses", [1])
     assert "Refund" not in happened
 
@@ -183,10 +185,92 @@ async def test_agent_run_does_not_continue_the_run_of_another_class(cluster, cli
     with pytest.raises(LookupError):
         await agent.run(function, Charge(7))
     happened.clear()
-    with pytest.raises(tallystick.Conflict, match="for a Charge that has the same JSON"):
+    with pytest.raises(tallystick.Conflict, match="type Charge that has the same JSON"):
         await agent.run(function, Refund(7))
     assert [await agent.run(function, each) for each in (Refund(8), Charge(7), Refund(7))] == [
         "Refund",
         "Charge",
         "Refund",
     ]
+
+
+@simulated()
+async def test_the_id_of_a_run_is_refused_for_another_class(cluster, client):
+    workflow, agent = tallystick.workflow(handles), client.agent("a")
+    assert [(await agent.start(workflow, Charge(7), id="entry")).id for _ in range(2)] == ["entry", "entry"]
+    with pytest.raises(tallystick.Invalid, match="the same JSON, but another class"):
+        await agent.start(workflow, Refund(7), id="entry")
+
+
+# A class gains an optional field, so its JSON differs although the value is the same.
+
+OLD = make_dataclass("Period", [("month", int)])
+NEW = make_dataclass("Period", [("month", int), ("note", str, "")])
+OTHER = make_dataclass("Quarter", [("month", int), ("note", str, "")])
+
+
+@tallystick.step(name="bill-period", once_per="period")
+async def bill(period, *, effect_key):
+    happened.append("billed")
+
+
+@pytest.mark.parametrize(("value", "is_same"), [(NEW(1), True), (NEW(1, "late"), False), (OTHER(1), False)])
+@simulated()
+async def test_once_per_finds_a_call_from_before_its_class_gained_a_field(cluster, client, value, is_same):
+    async def bills(agent):
+        period = value if happened else OLD(1)
+        was_done = await bill.done(period)
+        await bill(period)
+        return was_done
+
+    assert [await client.agent("a").run(bills) for _ in range(2)] == [False, is_same]
+    assert happened == ["billed"] * (1 if is_same else 2)
+
+
+@tallystick.step
+async def pay(month, *, effect_key):
+    happened.append("paid")
+
+
+@tallystick.workflow(strict=True)
+async def pays(agent, period: NEW):
+    await pay(period.month)
+    if "outage" in happened:
+        raise LookupError
+
+
+@pytest.mark.parametrize(("value", "is_same"), [(NEW(1), True), (NEW(1, "late"), False)])
+@simulated()
+async def test_agent_run_finds_a_run_from_before_its_class_gained_a_field(cluster, client, value, is_same):
+    happened.append("outage")
+    with pytest.raises(LookupError):
+        await client.agent("a").run(pays, OLD(1))
+    happened.remove("outage")
+    await client.agent("a").run(pays, value)
+    assert happened == ["paid"] * (1 if is_same else 2)
+
+
+@simulated()
+async def test_a_start_with_an_id_can_be_repeated_after_its_class_gained_a_field(cluster, client):
+    agent = client.agent("a")
+    assert [(await agent.start(pays, kind(1), id="may")).id for kind in (OLD, NEW)] == ["may", "may"]
+    with pytest.raises(tallystick.Invalid, match="with other arguments"):
+        await agent.start(pays, NEW(1, "late"), id="may")
+
+
+@tallystick.step(identified_by=(), attempts=1)
+async def ship(period, *, effect_key):
+    happened.append(period.month)
+    if len(happened) == 1:
+        raise ConnectionError
+
+
+@simulated()
+async def test_a_repeated_call_gets_its_stored_argument_as_an_object_without_an_annotation(cluster, client):
+    async def ships(agent):
+        await ship(NEW(len(happened) + 1))
+
+    with pytest.raises(ConnectionError):
+        await client.agent("a").run(ships)
+    await client.agent("a").run(ships)
+    assert happened == [1, 1]

@@ -158,7 +158,7 @@ class Warnings:
             elif name not in SAFE_MSGPACK_TYPES and name not in self._warned and (loss := _lost_part(value)):
                 self._warned.add(name)
                 _log.warning(
-                    "A %s inside the model %s is loaded as %s, since LangGraph stores only the fields of a model's "
+                    "The %s inside the model %s is loaded as %s, since LangGraph stores only the fields of a model's "
                     "parts. Make that model a dataclass, or declare the field as a union of the exact classes and %s",
                     loss.given,
                     name[1],

@@ -578,7 +578,8 @@ def _types_of(final_type: Any) -> Types:
 
 def _stored_final(output: object) -> dict[str, object]:
     """Return what is stored for a result of the agent's output type. Only its shape has the classes of its parts."""
-    if is_record(output) and isinstance(stored := _types_of(type(output)).result_json(output), Shaped):
+    stored: object = _types_of(cast("Any", type(output))).result_json(output) if is_record(output) else None
+    if isinstance(stored, Shaped):
         return {"final": stored.value, "shape": stored.shape}
     return {"final": to_jsonable_python(output)}
 

@@ -14,19 +14,20 @@ import asyncio
 import dataclasses
 import itertools
 from collections import defaultdict
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from tallystick._model.conversion import argument_json
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origins
-from tallystick.runs.identity import CHILD, call_digest, call_name, call_parts
+from tallystick.runs.identity import CHILD, call_digest, call_name, call_parts, once_name
+from tallystick.runs.log import RunLog
 from tallystick.runs.lookalikes import class_mark
-from tallystick.runs.step_function import StepCall
+from tallystick.runs.step_function import StepCall, StepFunction
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
 FORMER_CALLS: Final = 4096
@@ -134,6 +135,21 @@ def former_runs(values: object, arguments: JSON, identity: Callable[[JSON], str]
     defaults = _field_defaults(values, arguments)
     most = min(FORMER_RUNS, 2 * len(defaults))  # These are the single fields, and the last ones.
     return {identity(arguments): _classes(left_out) for left_out in _leaving_out(defaults, most) if left_out}
+
+
+async def former_once_name(step: StepFunction, values: Sequence[object], log: RunLog, origins: Origins) -> str | None:
+    """Return the name under which a step with `once_per` was begun before a class gained optional fields, if any."""
+    own, converted = step.once_name(values), argument_json(values)
+    formers = former_runs(values, converted, lambda each: once_name(step.label, cast("list[JSON]", each)))
+    names = [own, *formers] if formers else []
+    used = await log.used_prefixes([name[:-1] for name in names]) if names else []  # A name isn't its own prefix.
+    for name in names:
+        if name[:-1] in used and (found := await log.find(name)):
+            if name == own:
+                return None
+            if has_classes((await origins.at(found.ended_seq or found.begun_seq)).classes, formers[name]):
+                return name
+    return None
 
 
 def has_classes(stored: str, changed: set[str]) -> bool:

@@ -100,7 +100,7 @@ class MixUps:
     async def check_classes(self, call: Call) -> None:
         """Warn if a call gets what was stored for another class, which may also be the former name of its own."""
         if call.once_step:
-            await self.check_once_classes(call.caller.scope, call.once_step, call.classes, call.found)
+            await self.check_once_classes(call.caller.scope, call.once_step.step, call.classes, call.found)
         elif stored := self._stored.get(call.name):
             await self._stored.read_origins(call.label)
             if replaced_marks(stored.origin.classes, call.classes) and not call.is_kept:
@@ -116,8 +116,8 @@ class MixUps:
         stored = (await self._origins.at(seq)).classes if seq else ""
         if other := other_class(stored, own, step.classes()):
             raise Invalid(
-                f"step {step.label} happens once per value, and was called with a {other} that has the same JSON as "
-                f"this value, so both would count as one. To make this call, {ADD_FIELD}",
+                f"step {step.label} happens once per value, and was called with a value of type {other} that has the "
+                f"same JSON as this one, so both would count as one. To make this call, {ADD_FIELD}",
                 metadata={"step": step.label},
             )
         if replaced_marks(stored, own):

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import enum
+import pickle
 import sys
+from dataclasses import dataclass
 from datetime import date
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -14,6 +17,7 @@ from tallystick import Invalid
 from tallystick._model.conversion import to_json
 from tallystick._model.json import encode
 from tallystick._model.shaped import Shaped, text_with_shape, with_stored_shape
+from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tests.support.typed_values import Change, Choice, Move, Price, Ticket, types_of
 
@@ -83,7 +87,7 @@ def test_a_result_keeps_its_class_after_a_deploy_has_changed_its_union(before, a
 def test_a_class_that_is_missing_from_its_union_is_refused_if_several_others_fit(is_sent, after):
     value, types = Charge(amount=5), types_of(Refund | Charge)
     stored = Shaped(to_json(value), types.shapes.shape_of(value)) if is_sent else types.result_json(value)
-    with pytest.raises(Invalid, match="has a Charge, which its annotation doesn't list"):
+    with pytest.raises(Invalid, match="type Charge, which the run would get as"):
         types_of(after).convert("return", stored)
 
 
@@ -98,6 +102,61 @@ def test_a_subclass_with_the_earlier_name_stands_for_a_renamed_class():
 def test_a_class_can_be_renamed_if_no_other_one_fits(after, caplog):
     assert types_of(after).convert("return", types_of(Charge).result_json(Charge(amount=5))) == Debit(amount=5)
     assert "harmless if you have only renamed it" in caplog.text
+
+
+@pytest.mark.parametrize("after", [Refund, Refund | create_model("Charge", amount=int, reason=str)])
+def test_a_result_does_not_become_the_other_member_of_its_earlier_union(after):
+    with pytest.raises(Invalid, match="keep each class in the annotation"):
+        types_of(after).convert("return", types_of(Refund | Charge).result_json(Charge(amount=5)))
+
+
+def test_a_message_does_not_become_another_member_because_its_own_has_gained_a_required_field():
+    read, value = reader("a message", Refund | create_model("Charge", amount=int, reason=str)), Charge(amount=5)
+    with pytest.raises(Invalid, match="a message has a value of type Charge, which the run would get as Refund"):
+        read(Shaped(to_json(value), sent_shape(value)))
+
+
+def test_a_result_does_not_lose_fields_together_with_its_class():
+    with pytest.raises(Invalid, match="type Goodwill, which the run would get as Debit"):
+        types_of(Debit).convert("return", types_of(Goodwill).result_json(Goodwill(amount=5, note="late")))
+
+
+def test_a_stored_field_that_its_class_no_longer_has_gets_a_warning(caplog):
+    stored = types_of(Goodwill).result_json(Goodwill(amount=5, note="late"))
+    types_of(Goodwill).convert("return", stored)
+    assert not caplog.text
+    types_of(create_model("Goodwill", amount=int, remark=(str, ""))).convert("return", stored)
+    assert "keys that are no fields of Goodwill" in caplog.text
+
+
+def test_a_result_that_is_a_dict_stays_one_if_its_union_allows_that(caplog):
+    types, value = types_of(list[Charge | dict]), [{"amount": 5, "error": "declined"}, Charge(amount=5), {"amount": 6}]
+    for each in (value, value[:1]):
+        assert types.convert("return", types.result_json(each)) == each
+    assert not caplog.text
+
+
+def test_a_sent_dict_that_loses_keys_to_a_model_in_its_union_gets_a_warning(caplog):
+    types = types_of(Charge | dict)
+    assert (types.convert("value", {"amount": 5}), caplog.text) == (Charge(amount=5), "")
+    types.convert("value", {"amount": 5, "error": "declined"})
+    assert "a dict that a run gets as Charge" in caplog.text
+
+
+Paying, Shipping = enum.Enum("Paying", "NEW FAILED"), enum.Enum("Shipping", "NEW FAILED")
+Command = enum.StrEnum("Command", "STOP")
+
+
+@pytest.mark.parametrize(("wanted", "value"), [(Paying | Shipping, Shipping.FAILED), (str | Command, Command.STOP)])
+def test_an_enum_keeps_its_class_in_a_union(wanted, value):
+    assert reader("a message", wanted)(Shaped(to_json(value), sent_shape(value))) is value
+    types = types_of(dict[str, wanted])
+    assert types.convert("return", types.result_json({"state": value}))["state"] is value
+
+
+def test_an_enum_keeps_its_member_after_a_deploy_has_renumbered_it():
+    later = enum.Enum("Paying", "DRAFT NEW FAILED")
+    assert types_of(later).convert("return", types_of(Paying).result_json(Paying.FAILED)) is later.FAILED
 
 
 class Action(BaseModel):
@@ -136,6 +195,30 @@ def test_the_extra_fields_of_a_model_stay_set_beside_a_subclass():
     types = types_of(tuple[Ticket, Change])
     ticket, _ = types.validate("return", types.result_json((Ticket(seat=0), Move(city="Rome"))))
     assert ticket.model_dump(exclude_unset=True) == {"seat": 0}
+
+
+@dataclass(frozen=True)
+class Fraud:
+    code: int
+
+
+class Reason:
+    def __init__(self, code):
+        self.code = code
+
+
+@pytest.mark.parametrize("value", [Fraud(3), Charge(amount=3)])
+def test_a_model_or_dataclass_in_an_error_comes_back_whole(value):
+    assert rebuilt_error(stored_error(rebuilt_error(stored_error(LookupError(value))))).args == (value,)
+
+
+@pytest.mark.parametrize("value", [Reason(3), Fraud(date(2027, 1, 4)), date(2027, 1, 4), [Fraud(3)]])
+def test_any_other_object_in_an_error_is_still_an_instance_of_its_class(value):
+    (remains,) = rebuilt_error(stored_error(LookupError(value))).args
+    for each in (remains, pickle.loads(pickle.dumps(remains))):  # noqa: S301
+        assert (isinstance(each, type(value)), isinstance(each, Charge)) == (True, False)
+    with pytest.raises(Invalid, match="could not be stored"):
+        assert remains == value
 
 
 def test_an_error_keeps_only_harmless_headers():
