@@ -18,7 +18,7 @@ fields, members of enums and time zones. It is a tree of dicts with these keys:
 
 The root has `has_classes` if the tree names any, and `sent` with the `Loss` of a receiver that takes plain JSON. It has
 `fits` if the value got its classes back when it was stored, so that only a deploy can have taken one away.
-`rivals` then lists the other classes in its unions: none of them can be the new name of a stored class.
+`rivals` lists the classes in its unions: none of them can be the new name of a stored class.
 
 A value that was stored without a shape comes back as it did in 0.3.0, so that an open run makes the same calls again.
 """
@@ -53,7 +53,7 @@ Convert = Callable[[Any, JSON], object]
 _Objects = list[tuple[Any, Shape]]
 
 _RIVALS: Final = 20
-"""A shape names the other members of its annotation's unions if there are at most this many."""
+"""A shape names the classes of its annotation's unions if there are at most this many."""
 
 
 class Shapes:
@@ -134,9 +134,11 @@ class Shapes:
         return valid
 
     def _choices_in(self, wanted: object) -> tuple[list[Union], dict[str, Any]]:
-        """Return the unions of an annotation, and its enums by name."""
+        """Return the unions of an annotation, and its enums by name. A name that two of them have gives None."""
         if id(wanted) not in self._choices:
-            enums = {kind.__name__: kind for kind in allowed_classes(wanted) if issubclass(kind, Enum)}
+            enums: dict[str, Any] = {}
+            for kind in {each for each in allowed_classes(wanted) if issubclass(each, Enum)}:
+                enums[kind.__name__] = None if kind.__name__ in enums else kind
             self._choices[id(wanted)] = wanted, unions_in(wanted), enums
         return self._choices[id(wanted)][1:]
 
@@ -148,10 +150,12 @@ class Shapes:
         """Return, by the ids of their shapes, the enums and dicts that validation has taken for something else."""
         (unions, enums), found = self._choices_in(wanted), dict[int, object]()
         for each, stored, inner in _with_json(restored, value, shape) if unions or enums else ():
-            if "enum" in inner and (kind := enums.get(inner["enum"][0])):
+            if "enum" in inner:
+                name, member = inner["enum"]
+                kind = type(each) if isinstance(each, Enum) and type(each).__name__ == name else enums.get(name)
                 with suppress(ValueError):  # Its name counts first, since `auto()` renumbers members.
-                    member = inner["enum"][1]
-                    found[id(inner)] = kind[member] if member in kind.__members__ else kind(stored)
+                    if kind is not None:
+                        found[id(inner)] = kind[member] if member in kind.__members__ else kind(stored)
             elif "dict" in inner and (mapping := self._mapping_beside(wanted, type(each))):
                 with suppress(ValueError):
                     found[id(inner)] = self._validate(mapping, stored)

@@ -154,6 +154,12 @@ def test_an_enum_keeps_its_class_in_a_union(wanted, value):
     assert types.convert("return", types.result_json({"state": value}))["state"] is value
 
 
+def test_two_enums_of_one_name_keep_their_places():
+    namesake = enum.Enum("Paying", "NEW FAILED")
+    types, value = types_of(tuple[Paying, namesake]), (Paying.NEW, namesake.NEW)
+    assert types.convert("return", types.result_json(value)) == value
+
+
 def test_an_enum_keeps_its_member_after_a_deploy_has_renumbered_it():
     later = enum.Enum("Paying", "DRAFT NEW FAILED")
     assert types_of(later).convert("return", types_of(Paying).result_json(Paying.FAILED)) is later.FAILED
