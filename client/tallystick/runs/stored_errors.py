@@ -10,12 +10,15 @@ from __future__ import annotations
 import enum
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import date, datetime, timedelta, timezone
+from decimal import Decimal
 from functools import cache, partial
 from itertools import islice
-from types import MemberDescriptorType
+from types import MemberDescriptorType, NoneType
 from typing import Any, Final, NoReturn, cast
+from uuid import UUID
 
 from tallystick._model.conversion import is_model, stored_fields
 from tallystick._model.json import JSON, PAYLOAD, decode, dumps, encode
@@ -53,6 +56,16 @@ _HARMLESS_HEADER: Final = re.compile(
 
 _CLASS: Final = "__class__"
 """Among the fields of an object: the names of its class and of the script, and whether no field is missing."""
+
+_FROM_TEXT: Final[dict[type, Callable[[str], object]]] = {
+    Decimal: Decimal,
+    UUID: UUID,
+    date: date.fromisoformat,
+    datetime: datetime.fromisoformat,
+}
+_CONTAINERS: Final[dict[str, type]] = {"list": list, "set": set, "frozenset": frozenset}
+_WHOLE: Final = frozenset({"json", "enum", "text", "duration", "container"})
+"""The kinds of stored values that come back as they were."""
 
 _PYDANTIC: Final = ["pydantic_core._pydantic_core", "ValidationError"]
 
@@ -263,6 +276,22 @@ class _TrueRemains(_Remains):
         return True
 
 
+@Mapping.register
+class _DictRemains(_Remains):
+    """A mapping pattern then raises the error, instead of passing on to the next `case`."""
+
+
+@Sequence.register
+class _ListRemains(_Remains):
+    """The same for a sequence pattern."""
+
+
+_MATCHED: Final[dict[tuple[str, ...], type[_Remains]]] = {
+    ("builtins", "dict"): _DictRemains,
+    ("builtins", "list"): _ListRemains,
+}
+
+
 class _Headers(dict[str, str]):
     """The harmless headers of a remembered error, by their names in any case. Reading another one raises `Invalid`."""
 
@@ -284,8 +313,9 @@ class _Headers(dict[str, str]):
 
 def _not_kept(place: str) -> Invalid:
     return Invalid(
-        f"the run remembers this error from before a restart, but {place} could not be stored with it. Catch the "
-        "error inside the step, and return or raise what the run needs. To get past this run, pass resume=False"
+        f"the run has got this error from the store, but {place} could not be stored with it. Catch the error inside "
+        "the step, and return or raise what the run needs. To get past this run, start a new one, as agent.run does "
+        "with resume=False"
     )
 
 
@@ -329,8 +359,14 @@ def _described(value: object, depth: int) -> list[Any]:
         return ["enum", _class_name(type(value)), value.value]
     if _is_json(value):
         return ["json", value]
+    if type(value) in _FROM_TEXT and (not isinstance(value, datetime) or type(value.tzinfo) in (NoneType, timezone)):
+        return ["text", type(value).__name__, str(value)]
+    if type(value) is timedelta:
+        return ["duration", value.days, value.seconds, value.microseconds]
     if depth >= _DEPTH:
         return ["lost"]
+    if whole := _whole_container(value, depth):
+        return whole
     if isinstance(value, BaseException):
         return ["error", _stored_error(value, depth + 1)]
     if type(value) is tuple and len(value) <= PARTS:
@@ -347,6 +383,18 @@ def _described(value: object, depth: int) -> list[Any]:
     return ["object", kept, others if len(others) <= PARTS else None, is_true]
 
 
+def _whole_container(value: Any, depth: int) -> list[Any] | None:
+    """Return a small list, set or dict if all its parts come back. Any other may have a client and its credentials."""
+    if type(value) not in (dict, *_CONTAINERS.values()) or len(value) > PARTS:
+        return None
+    is_dict = type(value) is dict
+    if is_dict and any(_CREDENTIALS.search(key) for key in value if isinstance(key, str)):
+        return None
+    parts = [_stored(each, depth + 1) for each in ([*value, *value.values()] if is_dict else value)]
+    is_whole = all(each[1][_CLASS][1][3] if each[0] == "object" else each[0] in _WHOLE for each in parts)
+    return ["container", type(value).__name__, parts] if is_whole and len(dumps(parts)) <= VALUE_BYTES else None
+
+
 def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
     match stored:
         case ["json", value]:
@@ -355,6 +403,18 @@ def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
             with suppress(Exception):  # The enum may have lost this member.
                 return value if (kind := _find_class(names, enum.Enum, script)) is None else kind(value)
             return value
+        case ["text", name, text]:
+            with suppress(Exception):  # Redaction may have changed the text.
+                return next(read for kind, read in _FROM_TEXT.items() if kind.__name__ == name)(text)
+        case ["duration", *parts]:
+            return timedelta(*parts)
+        case ["container", name, parts]:
+            items = [_rebuilt(each, place, script) for each in parts]
+            half = len(items) // 2
+            with suppress(TypeError):  # A deploy may have taken the hash from a key's class.
+                return (
+                    dict(zip(items[:half], items[half:], strict=True)) if name == "dict" else _CONTAINERS[name](items)
+                )
         case ["headers", headers]:
             return _Headers(headers)
         case ["error", error]:
@@ -365,7 +425,10 @@ def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
             rebuilt = {name: _rebuilt(each, name, script) for name, each in fields.items()}
             if (record := _whole_record(rebuilt)) is not None:
                 return record
-            return (_TrueRemains if is_true else _Remains)(place.lstrip("_"), stored, rebuilt, others)
+            usual = _TrueRemains if is_true else _Remains
+            return _MATCHED.get(tuple(fields.get(_CLASS, ["", ()])[1][:2]), usual)(
+                place.lstrip("_"), stored, rebuilt, others
+            )
     return _Remains(place.lstrip("_"), stored, {}, None)
 
 

@@ -6,9 +6,11 @@ import enum
 import pickle
 import sys
 from dataclasses import dataclass
-from datetime import date
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
 from types import ModuleType, SimpleNamespace
 from typing import Any
+from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, create_model
@@ -213,18 +215,38 @@ class Reason:
         self.code = code
 
 
-@pytest.mark.parametrize("value", [Fraud(3), Charge(amount=3)])
-def test_a_model_or_dataclass_in_an_error_comes_back_whole(value):
+@pytest.mark.parametrize(
+    "value",
+    [
+        Fraud(3),
+        [Charge(amount=3)],
+        {"code": Paying.FAILED, "days": {date(2027, 1, 4)}, 7: [Decimal("1.10"), UUID(int=7), timedelta(hours=-1)]},
+        Fraud(datetime(2027, 1, 4, tzinfo=UTC)),
+    ],
+)
+def test_a_typed_value_in_an_error_comes_back_whole(value):
     assert rebuilt_error(stored_error(rebuilt_error(stored_error(LookupError(value))))).args == (value,)
 
 
-@pytest.mark.parametrize("value", [Reason(3), Fraud(date(2027, 1, 4)), date(2027, 1, 4), [Fraud(3)]])
+@pytest.mark.parametrize("value", [Reason(3), Fraud(Reason(3)), [Reason(3)], {"api_key": Decimal(1)}])
 def test_any_other_object_in_an_error_is_still_an_instance_of_its_class(value):
     (remains,) = rebuilt_error(stored_error(LookupError(value))).args
     for each in (remains, pickle.loads(pickle.dumps(remains))):  # noqa: S301
         assert (isinstance(each, type(value)), isinstance(each, Charge)) == (True, False)
     with pytest.raises(Invalid, match="could not be stored"):
         assert remains == value
+
+
+@pytest.mark.parametrize("value", [[Reason(3)], {"why": Reason(3)}])
+def test_a_pattern_does_not_pass_over_a_container_that_could_not_be_stored(value):
+    def matches(remains):
+        match remains:
+            case [_] | {"why": _}:
+                return True
+        return False
+
+    with pytest.raises(Invalid, match="could not be stored"):
+        matches(rebuilt_error(stored_error(LookupError(value))).args[0])
 
 
 def test_an_error_keeps_only_harmless_headers():
