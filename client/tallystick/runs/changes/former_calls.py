@@ -134,7 +134,10 @@ def former_runs(values: object, arguments: JSON, identity: Callable[[JSON], str]
     """Return the identities that a plain run had if a class has gained optional fields, each with those classes."""
     defaults = _field_defaults(values, arguments)
     most = min(FORMER_RUNS, 2 * len(defaults))  # These are the single fields, and the last ones.
-    return {identity(arguments): _classes(left_out) for left_out in _leaving_out(defaults, most) if left_out}
+    found: dict[str, set[str]] = {}
+    for left_out in filter(None, _leaving_out(defaults, most)):
+        found.setdefault(identity(arguments), _classes(left_out))  # Later ones add fields inside what is left out.
+    return found
 
 
 async def former_once_name(step: StepFunction, values: Sequence[object], log: RunLog, origins: Origins) -> str | None:
