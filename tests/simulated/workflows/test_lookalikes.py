@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 import tallystick
 from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, simulated
+from tests.simulated.workflows.harness import happened, has_status, poll, simulated
 from tests.simulated.workflows.test_deploys import is_held
 from tests.simulated.workflows.test_replaced_steps import prompt, sent, waiting
 
@@ -206,6 +206,8 @@ async def test_the_id_of_a_run_is_refused_for_another_class(cluster, client):
 
 OLD = make_dataclass("Period", [("month", int)])
 NEW = make_dataclass("Period", [("month", int), ("note", str, "")])
+OPTIONS = make_dataclass("Options", [("gift", bool, False)], frozen=True)
+NESTED = make_dataclass("Period", [("month", int), ("options", OPTIONS, OPTIONS())])
 OTHER = make_dataclass("Quarter", [("month", int), ("note", str, "")])
 
 
@@ -214,7 +216,9 @@ async def bill(period, *, effect_key):
     happened.append("billed")
 
 
-@pytest.mark.parametrize(("value", "is_same"), [(NEW(1), True), (NEW(1, "late"), False), (OTHER(1), False)])
+@pytest.mark.parametrize(
+    ("value", "is_same"), [(NEW(1), True), (NESTED(1), True), (NEW(1, "late"), False), (OTHER(1), False)]
+)
 @simulated()
 async def test_once_per_finds_a_call_from_before_its_class_gained_a_field(cluster, client, value, is_same):
     async def bills(agent):
@@ -274,3 +278,31 @@ async def test_a_repeated_call_gets_its_stored_argument_as_an_object_without_an_
         await client.agent("a").run(ships)
     await client.agent("a").run(ships)
     assert happened == [1, 1]
+
+
+@tallystick.workflow(strict=True)
+async def asks(agent, own_id):
+    await agent.ask("Which period?", id=own_id, as_type=OLD if prompt() == "old prompt" else NEW)
+    await agent.ask("Which period?", id=own_id, as_type=Charge)
+
+
+@pytest.mark.parametrize("own_id", [None, "period"])
+@pytest.mark.parametrize("is_changed", [False, True])
+@simulated()
+async def test_a_run_gets_a_warning_if_its_question_has_got_another_type(cluster, client, own_id, is_changed):
+    async def next_question(after):
+        async def look():
+            return [each async for each in client.questions() if each.tag != after]
+
+        await poll(look, within_s=100, what="the run asks a question")
+        return (await look())[0]
+
+    async with client.worker(asks):
+        run = await waiting(client, asks, own_id)
+        happened.append("new prompt" if is_changed else "old prompt")
+        await client.answer(first := await next_question(None), {"month": 1})
+        await next_question(first.tag)
+        await has_status(run, "waiting")
+        assert (
+            any("as_type or response_schema has changed" in each for each in (await run.info()).warnings) == is_changed
+        )
