@@ -1897,7 +1897,9 @@ class SyncAgent:
             TimeoutError: No answer has come in time.
             NotFound: The question was withdrawn.
             AlreadyExists: The agent is already asking a different question with this id.
-            Invalid: The answer fits the schema, but a validator of `as_type` refuses it (`SCHEMA_VIOLATION`).
+            Invalid: The answer fits the schema, but `as_type` refuses it (`SCHEMA_VIOLATION`). The schema checks
+                neither validators nor formats such as that of a date. Catch this error and ask again, with another
+                `id` if you pass one, since a retry gets the same answer.
         """
         return self._portal.run(
             self._inner.ask(question, id=id, response_schema=response_schema, as_type=as_type, timeout_s=timeout_s)

@@ -248,7 +248,7 @@ class Questions:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         answer = await self._store_and_wait(question, timeout_s)
-        while not _fits(question, answer):
+        while not fits(question, answer):
             logger.warning(
                 "the answer to question %s of agent %s does not fit, and is dropped", question.id, question.agent
             )
@@ -295,11 +295,11 @@ class Questions:
         pinned, _, key = pin.partition(".")
         if {*tags, pinned or None} - {None, asked}:  # The nodes forget a key with the log of its question.
             raise _replaced(question_id)
-        answering = ops.set(f"/{_ANSWER}", check_answer(question, answer))
-        if shape := sent_shape(answer):  # Redacting the text later would drop the shape.
-            text = self._calls.redacted(log.name, answering.value_json)
-            answering = replace(answering, value_json=text_with_shape(text, shape))
         if pin or own_key or not is_answered:
+            answering = ops.set(f"/{_ANSWER}", check_answer(question, answer))
+            if shape := sent_shape(answer):  # Redacting the text later would drop the shape.
+                text = self._calls.redacted(log.name, answering.value_json)
+                answering = replace(answering, value_json=text_with_shape(text, shape))
             key = self._calls.key(own_key or key)
             repeatable = if_undecided(_REPEAT_ANSWER, idempotency_key=pinned_key(f"{asked}.{key}", *call))
             with suppress(Conflict, NotFound), repeatable:
@@ -632,7 +632,8 @@ def _replaced(question_id: str) -> NotFound:
     )
 
 
-def _fits(question: Question, answer: JSON) -> bool:
+def fits(question: Question, answer: JSON) -> bool:
+    """Return False if the schema of a question refuses an answer."""
     try:
         check_answer(question, answer)
     except Invalid as error:

@@ -13,7 +13,7 @@ from tallystick import JSON, Client, Invalid, Question
 from tallystick._model import json_records
 from tallystick._model.question_names import YES_AND_NO
 from tallystick._util.printable import one_line
-from tallystick.runs.questions import check_answer
+from tallystick.runs.questions import check_answer, fits
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
 
@@ -116,6 +116,9 @@ async def _value(client: Client, question_id: str, text: str, agent: str | None)
             return is_yes
         with suppress(ValueError, Invalid):
             return check_answer(question, json.loads(text))
+        # A schema that takes a list as well as a text takes anything, so it doesn't ask for a truth value.
+        if is_yes is not None and fits(question, is_yes) and not (fits(question, text) and fits(question, [])):
+            return is_yes
         if is_yes is False and schema == {}:
             warning = f"warning: the agent gets the text {text!r}, which Python counts as true. Only `false` is false."
             click.echo(warning, err=True)

@@ -16,6 +16,9 @@ from tests.simulated.cli.test_cli_workflows import says as says
         (with_yes_and_no({}, yes=["approve"], no=["reject"]), ["reject"], False),
         ({"type": "string"}, "no", False),
         ({}, "no", True),
+        (bool, False, False),
+        (bool | str, False, False),
+        ({"type": ["boolean", "array"]}, False, False),
     ],
 )
 def test_a_bare_no_declines_or_warns(says, schema, answer, warns):
@@ -25,6 +28,18 @@ def test_a_bare_no_declines_or_warns(says, schema, answer, warns):
             await cluster.sleep(5)
             said = await says(cluster, "answer", "q", "no")
             assert (await asking, "counts as true" in said.err) == (answer, warns)
+
+    with SimCluster(nodes=1, seed=2) as cluster:
+        cluster.run(scenario, within_s=60)
+
+
+def test_a_second_answer_is_refused_as_such_whatever_its_value(says):
+    async def scenario(cluster):
+        async with cluster.connect() as client:
+            with pytest.raises(TimeoutError):
+                await client.agent("ann").ask("When?", id="q", response_schema={"type": "object"}, timeout_s=0)
+            await says(cluster, "answer", "q", '{"day": 1}')
+            assert "already answered" in (await says(cluster, "answer", "q", '{"day": 2}')).err
 
     with SimCluster(nodes=1, seed=2) as cluster:
         cluster.run(scenario, within_s=60)
