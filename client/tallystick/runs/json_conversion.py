@@ -188,6 +188,8 @@ class Types:
             self._log(name, loss, _RENAMED if "fits" in shape else "")
         elif name not in self._warned:
             self._log(name, self.shapes.lost_keys(wanted, restored, plain, shape))
+            if name != "state":  # `StepState` warns when a step changes the class.
+                self._log(name, self.shapes.ambiguous_class(wanted, restored, plain, shape))
         return restored
 
     def _changed_class(self, name: str, problem: str) -> Invalid:

@@ -24,6 +24,7 @@ class Loss(NamedTuple):
     is_unreadable: bool = False
     is_cut: bool = False
     lacks_fields: bool = False
+    is_ambiguous: bool = False
 
     def described(self, remedy: str) -> str:
         """Return what happens, and what to do about it. `remedy` says how to keep a type."""
@@ -31,6 +32,12 @@ class Loss(NamedTuple):
             return (
                 f"a value of type {self.given} whose JSON doesn't fit its annotation, so the next step that takes it "
                 "will fail. Assign only valid values, and give each field the same alias for reading and writing"
+            )
+        if self.is_ambiguous:
+            return (
+                f"a dict that a run gets as {self.restored}, although it fits another class of its union as well. If a "
+                "deploy reorders or widens that union, open runs get another class. Give each class a `Literal` field "
+                "that names its kind"
             )
         if self.lacks_keys:
             return (
@@ -60,7 +67,8 @@ class Loss(NamedTuple):
         if self.given == self.restored:
             return (
                 f"a value of type {self.given} that is different once it is stored as JSON. "
-                "A run gets the stored value, so use only what JSON can hold, in fields that the constructor takes"
+                "A run gets the stored value, so use only what JSON can hold, in fields that the constructor takes, "
+                "and let validators leave a valid value unchanged"
             )
         return (
             f"a value of type {self.given}, which a run gets as {self.restored}, since it is stored as JSON. {remedy}"
@@ -111,5 +119,8 @@ def _parts(given: Any, restored: Any) -> list[Any] | None:
     if not dataclasses.is_dataclass(given):
         return None
     names = [each.name for each in dataclasses.fields(given) if each.compare or not each.name.startswith("_")]
-    names += [name for name in getattr(restored, "__dict__", ()) if not (name in names or name.startswith("_"))]
-    return [[getattr(each, name, None) for name in names] for each in both]
+    # An attribute that the class has too is a cached property.
+    added = [name for name in getattr(given, "__dict__", ()) if not hasattr(type(given), name)]
+    others = dict.fromkeys([*getattr(restored, "__dict__", ()), *added])
+    names += [name for name in others if not (name in names or name.startswith("_"))]
+    return [[getattr(each, name) for name in names if hasattr(each, name)] for each in both]

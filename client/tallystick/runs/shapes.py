@@ -18,7 +18,8 @@ fields, members of enums and time zones. It is a tree of dicts with these keys:
 
 The root has `has_classes` if the tree names any, and `sent` with the `Loss` of a receiver that takes plain JSON. It has
 `fits` if the value got its classes back when it was stored, so that only a deploy can have taken one away.
-`rivals` lists the classes in its unions: none of them can be the new name of a stored class.
+`rivals` lists the classes in its unions: none of them can be the new name of a stored class. `partial` marks a step's
+recorded argument whose JSON hides some of its content.
 
 A value that was stored without a shape comes back as it did in 0.3.0, so that an open run makes the same calls again.
 """
@@ -47,6 +48,7 @@ from tallystick.runs.annotated_classes import (
     unions_in,
     with_subclasses,
 )
+from tallystick.runs.lookalikes import has_lookalikes
 from tallystick.runs.losses import SCALARS, Loss, first_loss
 
 Convert = Callable[[Any, JSON], object]
@@ -181,6 +183,18 @@ class Shapes:
                 return Loss(inner["class"], kind.__name__)
         return None
 
+    def ambiguous_class(self, wanted: object, restored: object, value: JSON, shape: Shape) -> Loss | None:
+        """For JSON that names no classes, return an object that another class with the same fields would also take."""
+        unions = [each.classes for each in self._choices_in(wanted)[0] if has_lookalikes(each.classes)]
+        if not unions or "has_classes" in shape:
+            return None
+        for each, stored, _ in _with_json(restored, value, named_shape(restored)):
+            kind = type(each)
+            others = {it for union in unions if kind in union for it in union if it is not kind}
+            if any(stored_fields(it) == stored_fields(kind) and self._takes(it, stored) for it in others):
+                return Loss("dict", kind.__name__, is_ambiguous=True)
+        return None
+
     def lost_keys(self, wanted: object, restored: object, value: JSON, shape: Shape) -> Loss | None:
         """Return an object that lacks stored keys: a deploy has removed a field, or a union took a dict for it."""
         if not (has_classes := "has_classes" in shape):
@@ -282,8 +296,19 @@ class Shapes:
         from pydantic import RootModel
 
         given = {"root": value} if RootModel in kind.__mro__ else value
-        if not ("as_is" in shape and isinstance(given, dict)):
+        if not isinstance(given, dict):
             return self._validate(kind, value)
+        if "as_is" in shape:
+            return self._constructed(kind, given, shape)
+        valid = self._validate(kind, value)
+        if not _has_same_classes(valid, shape) and _has_only_fields(valid):  # A deploy has widened a field's union.
+            with suppress(ValueError):
+                if _has_same_classes(built := self._constructed(kind, given, shape), shape):
+                    return built
+        return valid
+
+    def _constructed(self, kind: Any, given: dict[str, JSON], shape: Shape) -> object:
+        """Return a model without running its own validators."""
         extra, fields, parts = dict(given), {}, shape.get("parts", {})
         for name, field in kind.model_fields.items():
             if (key := field.serialization_alias or field.alias or name) in extra:
@@ -499,7 +524,7 @@ def _marked(value: Any, shape: Shape, replaced: Mapping[int, object] = MappingPr
     """Give a restored value its unset fields and time zones. `replaced` has new parts by the ids of their shapes."""
     value = replaced.get(id(shape), value)
     if "zone" in shape and isinstance(value, datetime):
-        return _in_zone(value, shape["zone"])
+        return in_zone(value, shape["zone"])
     if is_model(value):
         value.model_fields_set.difference_update(shape.get("unset", ()))
         if "set" in shape:
@@ -523,7 +548,7 @@ def _marked(value: Any, shape: Shape, replaced: Mapping[int, object] = MappingPr
     return value
 
 
-def _in_zone(time: datetime, name: str) -> datetime:
+def in_zone(time: datetime, name: str) -> datetime:
     """Return a time in its zone. It keeps its fixed offset if this machine has other rules for the zone, or none."""
     with suppress(LookupError, ValueError, OSError):
         for fold in (0, 1):

@@ -12,18 +12,22 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import date, datetime, timedelta, timezone
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import cache, partial
-from itertools import islice
+from itertools import islice, product
+from pathlib import Path, PurePosixPath
 from types import MemberDescriptorType, NoneType
 from typing import Any, Final, NoReturn, cast
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from tallystick._model.conversion import is_model, stored_fields
 from tallystick._model.json import JSON, PAYLOAD, decode, dumps, encode
 from tallystick.errors import Invalid
+from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import module_name
+from tallystick.runs.shapes import in_zone
 
 VALUE_BYTES: Final = 64 * 1024
 """Maximum size of the message of a remembered error, and of each of its arguments and attributes, as JSON text."""
@@ -62,9 +66,12 @@ _FROM_TEXT: Final[dict[type, Callable[[str], object]]] = {
     UUID: UUID,
     date: date.fromisoformat,
     datetime: datetime.fromisoformat,
+    time: time.fromisoformat,
+    type(Path()): Path,
+    PurePosixPath: PurePosixPath,
 }
 _CONTAINERS: Final[dict[str, type]] = {"list": list, "set": set, "frozenset": frozenset}
-_WHOLE: Final = frozenset({"json", "enum", "text", "duration", "container"})
+_WHOLE: Final = frozenset({"json", "enum", "text", "zoned", "duration", "container"})
 """The kinds of stored values that come back as they were."""
 
 _PYDANTIC: Final = ["pydantic_core._pydantic_core", "ValidationError"]
@@ -167,10 +174,9 @@ def _error_of(
 ) -> BaseException:
     """Return an error of a class, or of a subclass if the class's `__str__` needs something that wasn't kept."""
     if _class_name(kind) == _PYDANTIC:
-        error = _with_fields(_rebuilt_validation(kind, stored["validation"]), fields)
-    else:
-        error = _with_fields(_new(kind, stored, members), fields)
-        unfreeze(error)
+        return _with_fields(_rebuilt_validation(kind, stored["validation"], stored["message"]), fields)
+    error = _with_fields(_new(kind, stored, members), fields)
+    unfreeze(error)
     message = stored["message"]
     # Python formats the `object` of a `UnicodeError` without checking its type, which can crash the process.
     is_printable = not (isinstance(error, UnicodeError) and isinstance(fields.get("object"), _Remains))
@@ -257,7 +263,13 @@ class _Remains:
         raise _not_kept(f"{self.__place}.{name}")
 
     def __repr__(self) -> str:
-        return f"<{self.__place} of a remembered error>"
+        text = f"<{self.__place} of a remembered error>"
+        if (scope := CURRENT.get()) is not None:  # An error here would end a run that only logs the text.
+            scope.run.warn(
+                f"a replay has got the text {text} from repr(), since that part of the error could not be stored. If "
+                "the run passes the text on, use str(error) instead, or catch the error inside the step"
+            )
+        return text
 
     def __refuse(self, *_: object) -> NoReturn:
         raise _not_kept(self.__place)
@@ -359,8 +371,10 @@ def _described(value: object, depth: int) -> list[Any]:
         return ["enum", _class_name(type(value)), value.value]
     if _is_json(value):
         return ["json", value]
-    if type(value) in _FROM_TEXT and (not isinstance(value, datetime) or type(value.tzinfo) in (NoneType, timezone)):
-        return ["text", type(value).__name__, str(value)]
+    if type(value) in _FROM_TEXT and type(getattr(value, "tzinfo", None)) in (NoneType, timezone):
+        return ["text", type(value).__name__, str(value)] if _is_json(str(value)) else ["lost"]
+    if type(value) is datetime and isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key:
+        return ["zoned", str(value), value.tzinfo.key]
     if type(value) is timedelta:
         return ["duration", value.days, value.seconds, value.microseconds]
     if depth >= _DEPTH:
@@ -391,8 +405,14 @@ def _whole_container(value: Any, depth: int) -> list[Any] | None:
     if is_dict and any(_CREDENTIALS.search(key) for key in value if isinstance(key, str)):
         return None
     parts = [_stored(each, depth + 1) for each in ([*value, *value.values()] if is_dict else value)]
-    is_whole = all(each[1][_CLASS][1][3] if each[0] == "object" else each[0] in _WHOLE for each in parts)
+    is_whole = all(map(_is_whole, parts))
     return ["container", type(value).__name__, parts] if is_whole and len(dumps(parts)) <= VALUE_BYTES else None
+
+
+def _is_whole(stored: list[Any]) -> bool:
+    if stored[0] == "tuple":
+        return all(map(_is_whole, stored[1]))
+    return bool(stored[1][_CLASS][1][3]) if stored[0] == "object" else stored[0] in _WHOLE
 
 
 def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
@@ -406,6 +426,9 @@ def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
         case ["text", name, text]:
             with suppress(Exception):  # Redaction may have changed the text.
                 return next(read for kind, read in _FROM_TEXT.items() if kind.__name__ == name)(text)
+        case ["zoned", text, zone]:
+            with suppress(ValueError):
+                return in_zone(datetime.fromisoformat(text), zone)
         case ["duration", *parts]:
             return timedelta(*parts)
         case ["container", name, parts]:
@@ -492,7 +515,8 @@ def _clipped(text: str) -> str:
 
 
 def _class_name(kind: type) -> list[str]:
-    return [kind.__module__.replace("__mp_main__", "__main__"), kind.__qualname__]
+    module = str(getattr(kind, "__module__", ""))  # Some classes of extension modules have a descriptor here.
+    return [module.replace("__mp_main__", "__main__"), kind.__qualname__]
 
 
 def _find_class(names: list[str], base: type, script: str = "") -> Any:
@@ -538,21 +562,43 @@ def _group_message(stored: dict[str, Any]) -> str:
 def _stored_validation(error: Any) -> JSON:
     """Pydantic's error is the usual one for a model's bad answer, and it keeps its details outside of attributes."""
     details = [
-        {"type": each["type"], "msg": each["msg"], "loc": list(each["loc"]), "input": _stored(each["input"], _DEPTH)}
+        {
+            "type": each["type"],
+            "msg": each["msg"],
+            "loc": list(each["loc"]),
+            "input": _stored(each["input"], _DEPTH),
+            "ctx": {name: _stored(value, _DEPTH - 1) for name, value in each.get("ctx", {}).items()},
+            "is_known": "url" in each,
+        }
         for each in error.errors()[:PARTS]
     ]
     return {"title": error.title, "details": list(details)}
 
 
-def _rebuilt_validation(kind: Any, stored: dict[str, Any]) -> Exception:
-    custom = sys.modules[_PYDANTIC[0]].PydanticCustomError
-    details = [
-        {
-            "type": custom(each["type"], each["msg"]),
-            "loc": tuple(each["loc"]),
-            "input": _rebuilt(each["input"], "input"),
-        }
-        for each in stored["details"]
+def _rebuilt_validation(kind: Any, stored: dict[str, Any], message: object) -> BaseException:
+    """Return Pydantic's error with its stored text, since programs pass that to a model."""
+    details = [_validation_detail(kind, each) for each in stored["details"]]
+    # The error doesn't tell these options, but they show in its text.
+    variants: list[BaseException] = [
+        kind.from_exception_data(stored["title"], details, input_type=input_type, hide_input=hides)
+        for input_type, hides in product(("python", "json"), (False, True))
     ]
-    error: Exception = kind.from_exception_data(stored["title"], details)
-    return error
+    for error in variants:
+        if _message(error) == message:
+            return error
+    with suppress(Exception):  # Older versions of Pydantic allow no subclass.
+        twin: Any = _twin(kind, __str__=lambda _: str(message), __repr__=lambda _: str(message))
+        return cast("BaseException", twin.from_exception_data(stored["title"], details))
+    return variants[0]
+
+
+def _validation_detail(kind: Any, stored: dict[str, Any]) -> dict[str, object]:
+    context = {name: _rebuilt(value, name) for name, value in stored.get("ctx", {}).items()}
+    detail = {"loc": tuple(stored["loc"]), "input": _rebuilt(stored["input"], "input")}
+    known = {**detail, "type": stored["type"], **({"ctx": context} if context else {})}
+    with suppress(Exception):  # Another version of Pydantic may not know the type, or want another context.
+        for input_type in ("python", "json") if stored.get("is_known") else ():
+            if kind.from_exception_data("", [known], input_type=input_type).errors()[0]["msg"] == stored["msg"]:
+                return known
+    custom = sys.modules[_PYDANTIC[0]].PydanticCustomError
+    return {**detail, "type": custom(stored["type"], stored["msg"], context or None)}

@@ -6,18 +6,22 @@ import enum
 import pickle
 import sys
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from functools import cached_property
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, create_model
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model, field_validator
+from pydantic_core import PydanticCustomError
 
 from tallystick import Invalid
 from tallystick._model.conversion import to_json
-from tallystick._model.json import encode
+from tallystick._model.json import decode, encode
 from tallystick._model.shaped import Shaped, text_with_shape, with_stored_shape
 from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
@@ -83,6 +87,37 @@ class Fine(BaseModel):
 def test_a_result_keeps_its_class_after_a_deploy_has_changed_its_union(before, after):
     stored = types_of(list[before]).result_json([Refund(amount=5)])
     assert type(types_of(list[after]).convert("return", stored)[0]) is Refund
+
+
+def test_a_field_keeps_its_class_after_a_deploy_has_widened_its_union():
+    before, after = (create_model("Step", action=each) for each in (Charge, Refund | Charge))
+    stored = types_of(list[before]).result_json([before(action=Charge(amount=5))])
+    assert types_of(list[after]).convert("return", stored) == [after(action=Charge(amount=5))]
+
+
+@pytest.mark.parametrize(("wanted", "is_ambiguous"), [(Refund | Charge, True), (Refund | Fine, False)])
+def test_plain_json_that_fits_two_classes_of_a_union_gets_a_warning(wanted, is_ambiguous, caplog):
+    assert types_of(wanted).convert("value", {"amount": 5}) == Refund(amount=5)
+    assert ("fits another class of its union" in caplog.text) == is_ambiguous
+
+
+@dataclass
+class Verdict:
+    text: str
+
+    @cached_property
+    def words(self):
+        return self.text.split()
+
+
+def test_an_attribute_that_is_no_field_of_its_dataclass_gets_a_warning(caplog):
+    verdict = Verdict("looks fine")
+    assert verdict.words
+    types_of(Verdict).result_json(verdict)
+    assert not caplog.text
+    verdict.is_flagged = True
+    types_of(Verdict).result_json(verdict)
+    assert "type Verdict that is different" in caplog.text
 
 
 @pytest.mark.parametrize(("is_sent", "after"), [(False, Goodwill | Debit), (True, Refund | Debit)])
@@ -222,10 +257,70 @@ class Reason:
         [Charge(amount=3)],
         {"code": Paying.FAILED, "days": {date(2027, 1, 4)}, 7: [Decimal("1.10"), UUID(int=7), timedelta(hours=-1)]},
         Fraud(datetime(2027, 1, 4, tzinfo=UTC)),
+        datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1),
+        [Path("rows.csv"), time(9, 30)],
+        {"ann@example.com": (550, b"unknown")},
     ],
 )
 def test_a_typed_value_in_an_error_comes_back_whole(value):
-    assert rebuilt_error(stored_error(rebuilt_error(stored_error(LookupError(value))))).args == (value,)
+    error = rebuilt_error(stored_error(rebuilt_error(stored_error(LookupError(value)))))
+    assert (error.args, repr(error)) == ((value,), repr(LookupError(value)))
+
+
+@pytest.mark.parametrize("value", [Fraud(3), Charge(amount=3), [Charge(amount=3)]])
+def test_an_error_is_rebuilt_in_a_process_that_lacks_the_class_of_an_object_in_it(value):
+    type("Builtin", (), {"__module__": property()})  # Some classes of extension modules look like this one.
+    text = encode(stored_error(LookupError(value))).replace(__name__.encode(), b"not_imported")
+    (remains,) = rebuilt_error(decode(text)).args
+    remains = remains[0] if isinstance(value, list) else remains
+    assert not isinstance(remains, Fraud | Charge)
+    assert (remains.code if isinstance(value, Fraud) else remains.amount) == 3
+
+
+class Parcel(BaseModel):
+    weight: int = Field(1, gt=0)
+    labels: list[str] = []
+    code: str = ""
+
+    @field_validator("code")
+    @classmethod
+    def _refuse(cls, code):
+        raise PydanticCustomError("code", "{code} is taken", {"code": code}) if code else ValueError("it is empty")
+
+
+class Login(BaseModel):
+    model_config = ConfigDict(hide_input_in_errors=True)
+    pin: int
+
+
+def validation_error(validate):
+    with pytest.raises(ValidationError) as raised:
+        validate()
+    return raised.value
+
+
+@pytest.mark.parametrize(
+    "validate",
+    [
+        lambda: Parcel(weight="heavy"),
+        lambda: Parcel(weight=0, code="a"),
+        lambda: Parcel(code=""),
+        lambda: Parcel.model_validate_json("{"),
+        lambda: Parcel.model_validate_json('{"labels": 7}'),
+        lambda: Login(pin="hush"),
+    ],
+)
+def test_an_error_of_pydantic_keeps_its_text_and_its_details(validate):
+    error = validation_error(validate)
+    rebuilt = rebuilt_error(stored_error(rebuilt_error(stored_error(error))))
+    assert type(rebuilt) is ValidationError
+    assert (str(rebuilt), repr(rebuilt.errors()), rebuilt.json()) == (str(error), repr(error.errors()), error.json())
+
+
+def test_an_error_of_pydantic_keeps_its_text_although_its_input_cannot_be_stored():
+    error = validation_error(lambda: Parcel(weight=Reason(3)))
+    rebuilt = rebuilt_error(stored_error(rebuilt_error(stored_error(error))))
+    assert (isinstance(rebuilt, ValidationError), str(rebuilt), repr(rebuilt)) == (True, str(error), repr(error))
 
 
 @pytest.mark.parametrize("value", [Reason(3), Fraud(Reason(3)), [Reason(3)], {"api_key": Decimal(1)}])
