@@ -38,13 +38,13 @@ _DICT: Final = class_mark(dict)
 
 
 def classes_in(values: Iterable[Any]) -> str:
-    """Return the marks of the enums and of what becomes a JSON object, or "" if there are too many to store."""
+    """Return the marks of enums, secrets and what becomes a JSON object, or "" if there are too many to store."""
     kinds, seen, left = set[type](), dict[int, object](), list(values)
     while level := {id(each): each for each in left if type(each) not in SCALARS and id(each) not in seen}:
         seen |= level
         left = []
         for kind, alike in itertools.groupby(level.values(), type):  # A list of messages needs one look at their class.
-            if issubclass(kind, enum.Enum):
+            if issubclass(kind, enum.Enum) or hasattr(kind, "get_secret_value"):
                 kinds.add(kind)
             elif issubclass(kind, list | tuple):
                 left += itertools.chain.from_iterable(alike)

@@ -8,15 +8,17 @@ from dataclasses import replace
 from typing import Final
 
 from tallystick._inspection.closures import has_other_closure
+from tallystick._model.conversion import stored_fields
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
+from tallystick.runs.hidden_fields import marks_with_subclass_fields, secrets_hash
 from tallystick.runs.identity import STEP, function_name
 from tallystick.runs.log import StoredStep, returning
-from tallystick.runs.lookalikes import replaced_marks
+from tallystick.runs.lookalikes import has_objects, replaced_marks
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Caller
@@ -37,6 +39,7 @@ class OnceSteps:
     def __init__(self, replay: Replay, asking: Asking) -> None:
         self._replay, self._asking = replay, asking
         self._first_calls: dict[str, tuple[str, str, StepFunction, object]] = {}
+        self._first_secrets: dict[str, int] = {}
         self._adopted: set[str] = set()
 
     def describe(self, caller: Caller, call: StepCall) -> Call:
@@ -46,7 +49,7 @@ class OnceSteps:
             Invalid: this execution has called it with other arguments, or with other captured values.
         """
         name, step, digest = call.once_name(), call.step, call.digest
-        classes = step.once_classes(call.once_values)
+        classes = marks_with_subclass_fields(call.once_values)
         first_digest, first_classes, first, first_owner = self._first_calls.setdefault(
             name, (digest, classes, step, call.owner)
         )
@@ -57,6 +60,8 @@ class OnceSteps:
                 "them as an argument, and add that to once_per",
                 metadata={"step": name},
             )
+        if has_objects(classes):
+            self._check_objects(caller, call, name)
         if first_digest != digest:
             raise Invalid(
                 f"step {name!r} happens once, but this run has already called it with other arguments. "
@@ -82,6 +87,23 @@ class OnceSteps:
             if stored.by_name and (stored.has_label(step.label) or stored.has_label(function_name(step.function))):
                 described.effect = STEP  # The run made those calls before the step had `once_per`.
         return described
+
+    def _check_objects(self, caller: Caller, call: StepCall, name: str) -> None:
+        """Warn about objects in `once_per`, and refuse two that are known to differ in a secret."""
+        label, values = call.step.label, call.once_values
+        if (secrets := secrets_hash(values)) is not None:
+            if self._first_secrets.setdefault(name, secrets) != secrets:
+                raise Invalid(
+                    f"step {name!r} happens once, but this run has already called it with a value that differs only in "
+                    "a secret, whose JSON has only asterisks. Name a plain id in once_per",
+                    metadata={"step": name},
+                )
+            caller.scope.run.warn(
+                f"a value in the once_per of step {label} has a secret, which doesn't count. Check that its other "
+                "fields identify it, since a later run skips the step for a value that differs only in the secret"
+            )
+        for kind in (type(each) for each in values if stored_fields(type(each))):
+            pitfalls.once_per_object(label, kind.__name__)
 
     def make(self, call: Call, step_call: StepCall, invoke: Invoke) -> Awaitable[JSON]:
         """Make a call that has no outcome yet, and store its result."""
@@ -132,7 +154,13 @@ async def make_with_first_arguments(replay: Replay, call: Call, step_call: StepC
     with the new ones, since it may also have refused them.
     """
     variants, earlier = [step_call], call.found.arguments if call.found is not None else None
-    if earlier is not None and (first := step_call.with_given(earlier)) is not step_call:
+    if earlier is not None and (incomplete := step_call.incomplete_in(earlier)):
+        replay.notes.warn(
+            f"{call.label} is repeated with its effect_key, but with new arguments, because the earlier value of "
+            f"{', '.join(incomplete)} had a secret, an excluded field or a field of a subclass that isn't stored. "
+            "Check which of the two calls the service has accepted"
+        )
+    elif earlier is not None and (first := step_call.with_given(earlier)) is not step_call:
         variants.insert(0, first)
         if step_call.step.once_per:
             replay.notes.warn(

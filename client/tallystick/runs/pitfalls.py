@@ -153,6 +153,15 @@ def step_changed(label: str, places: Iterable[str]) -> None:
     )
 
 
+def once_per_object(label: str, kind: str) -> None:
+    """A model or a dataclass is a value of `once_per`."""
+    warn_once(
+        f"step {label} happens once per {kind}, which is compared by its JSON. If you remove or rename a field of that "
+        "class, or change its type or default, the step happens again for values that it has already handled. Keep "
+        "those fields as they are, and name plain ids in the once_per of new steps"
+    )
+
+
 def object_differs(what: str, fields: Iterable[str]) -> None:
     """A method gets what was stored for another object."""
     warn_once(

@@ -48,6 +48,7 @@ from tallystick.runs.changes.outdated_decisions import ACTS_ON_OTHERS, OutdatedD
 from tallystick.runs.changes.replaced_steps import ReplacedSteps
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
+from tallystick.runs.hidden_fields import marks_with_subclass_fields
 from tallystick.runs.identity import (
     ASK,
     CHILD,
@@ -465,10 +466,14 @@ class Replay:
         caller, scope = call.caller, call.caller.scope
         wait = 0 if call.is_question else 1
         if call.step:
-            call.classes = classes_in(call.step.arguments[name] for name in call.step.identity)
+            values = [call.step.arguments[name] for name in call.step.identity]
+            if has_objects(classes := classes_in(values)):
+                self.divergence.mix_ups.warn_of_hidden_difference(call, classes, values)
+            call.classes = marks_with_subclass_fields(values) if call.effect and has_objects(classes) else classes
         elif call.values and (call.values.is_sent or call.label.startswith(CHILD)):
             call.classes = classes_in([call.values.objects])
         elif (once := call.once_step) and has_objects(call.classes):
+            self.divergence.mix_ups.warn_of_hidden_difference(call, call.classes, once.once_values)
             call.name = await former_once_name(once.step, once.once_values, self.log, self.origins) or call.name
             call.digest = digest_of([call.name, scope.inside])
         if call.is_question and scope.asked_done:

@@ -22,6 +22,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
 from tallystick.runs.changes.former_calls import Values, former_once_name
+from tallystick.runs.hidden_fields import marks_with_subclass_fields
 from tallystick.runs.identity import (
     IN_LOOP,
     STEP,
@@ -277,7 +278,7 @@ class Run:
         name = step.once_name(values)
 
         async def look(_key: str = "") -> bool:
-            log, classes = self.replay.log, step.once_classes(values)
+            log, classes = self.replay.log, marks_with_subclass_fields([*values])
             former = await former_once_name(step, values, log, self.replay.origins) if has_objects(classes) else None
             begun = await log.find(former or name)
             if begun is None or not begun.is_completed:

@@ -15,20 +15,20 @@ from typing import TYPE_CHECKING, Final
 import orjson
 
 from tallystick._inspection.closures import file_of
-from tallystick._model.conversion import argument_json, is_argument, stored_fields, to_json
+from tallystick._model.conversion import argument_json, is_argument, stored_fields
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._model.shaped import Shaped
+from tallystick._model.shaped import Shape, Shaped
 from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.forks import EndingForks
+from tallystick.runs.hidden_fields import is_secret, loses_content
 from tallystick.runs.identity import ONCE_PER, STEP_LABELS, check_label, function_name, once_name, stored_label
 from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.json_conversion import Types
-from tallystick.runs.lookalikes import classes_in, has_objects
+from tallystick.runs.losses import first_loss
 from tallystick.runs.retry import GiveUp, RetryPolicy
-from tallystick.runs.shapes import with_subclass_fields
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
@@ -164,15 +164,14 @@ class StepFunction:
         if len(values) != len(self.once_per):
             wanted = ", ".join(self.once_per)
             raise TypeError(f"{self.label}.done() takes the values of once_per: {wanted or 'it has none'}")
+        for secret in filter(is_secret, values):
+            raise _refused(
+                self.label,
+                f"happens once per value, but the value is a {type(secret).__name__}. Its JSON has only asterisks, so "
+                "all calls would count as one. Name a plain id in once_per",
+            )
         named = zip(self.once_per, values, strict=True)
         return once_name(self.label, [self._to_json(name, value) for name, value in named])
-
-    def once_classes(self, values: Sequence[object]) -> str:
-        """Return the marks of the classes in these values of `once_per`, and one for fields that their JSON lacks."""
-        if not has_objects(classes := classes_in(values)):
-            return classes
-        whole = with_subclass_fields(values)
-        return classes if whole == to_json(values) else f"{classes},{digest_of(whole)}"
 
     def classes(self) -> Iterator[type]:
         """Yield the classes that the annotations of its parameters allow, at any depth."""
@@ -229,10 +228,28 @@ class StepCall:
 
     def to_record(self) -> dict[str, JSON]:
         """Return the arguments together with their shapes, for `with_given`."""
-        types = self.step.types
-        typed = [name for name in self.arguments if name in self.given and not self._types_of(name).is_json(name)]
-        shapes = {name: shape for name in typed if (shape := types.shapes.shape_of(self.arguments[name]))}
+        shapes = {name: shape for name in self.arguments if name in self.given and (shape := self._shape_of(name))}
         return {**self.given, _SHAPES: orjson.dumps(shapes).decode()} if shapes else self.given
+
+    def _shape_of(self, name: str) -> Shape:
+        value = self.arguments[name]
+        if not self._types_of(name).is_json(name):
+            shape = self.step.types.shapes.shape_of(value)
+        elif loss := first_loss(value, self.given[name]):
+            shape = {"sent": [loss.given, loss.restored]}
+        else:
+            return {}
+        return shape | {"partial": True} if loses_content(value) else shape
+
+    def incomplete_in(self, recorded: Mapping[str, JSON]) -> list[str]:
+        """Return the arguments that `with_given` would replace by values whose hidden fields weren't stored."""
+        shapes = orjson.loads(str(recorded.get(_SHAPES, "{}")))
+        return [name for name in self._differing(recorded) if "partial" in shapes.get(name, ())]
+
+    def _differing(self, recorded: Mapping[str, JSON]) -> list[str]:
+        return [
+            name for name in self.given if name in recorded and digest_of(recorded[name]) != digest_of(self.given[name])
+        ]
 
     def with_given(self, recorded: Mapping[str, JSON]) -> StepCall:
         """Return the call with recorded arguments, or itself if it has those. Equal ones keep their objects."""
@@ -240,10 +257,9 @@ class StepCall:
         shapes = orjson.loads(str(given.pop(_SHAPES, "{}")))
         if digest_of(given) == self.digest:
             return self
-        shared = given.keys() & self.given.keys()
-        others = [name for name in shared if digest_of(given[name]) != digest_of(self.given[name])]
         stored = {
-            name: self._types_of(name).convert(name, Shaped(given[name], shapes.get(name, {}))) for name in others
+            name: self._types_of(name).convert(name, Shaped(given[name], shapes.get(name, {})))
+            for name in self._differing(given)
         }
         return replace(self, arguments={**self.arguments, **stored}, given={**self.given, **given})
 

@@ -68,8 +68,8 @@ _OF_OTHER_OBJECT: Final = (
     "identify a call. That other call hasn't been made"
 )
 _OF_OTHER_CLASS: Final = (
-    " for a value whose stored call has gone to another one with the same JSON and another class. That other call "
-    "hasn't been made"
+    " for a value whose stored call has gone to another one with the same JSON, but with another class or other "
+    "fields of a subclass. That other call hasn't been made"
 )
 _SHIFTED: Final = (
     "step {} runs again, and its call of {} has got a result that was stored for other arguments, since such calls are "

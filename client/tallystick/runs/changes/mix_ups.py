@@ -15,6 +15,7 @@ from typing import Final
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origins
+from tallystick.runs.hidden_fields import HIDDEN, content_hash
 from tallystick.runs.identity import EDIT_CONTEXT, EVENT_WAITS, call_name, call_parts
 from tallystick.runs.log import StoredStep
 from tallystick.runs.lookalikes import ADD_FIELD, has_lookalikes, has_objects, other_class, replaced_marks
@@ -32,6 +33,10 @@ _OTHER_OWNER: Final = (
 _OTHER_CLASS: Final = (
     "{} has got a call that was stored for a value with the same JSON, but with another class or other fields of a "
     "subclass. That is right if you have only renamed the class. Otherwise this call hasn't been made, so {}"
+)
+_ONLY_HIDDEN: Final = (
+    "this run calls {} with values that differ only in " + HIDDEN + ". Their JSON is the same, so {}. Pass what "
+    "distinguishes them as a plain argument{}"
 )
 
 
@@ -57,6 +62,7 @@ class MixUps:
         self._of_other_classes: dict[tuple[str, str], StoredCall] = {}
         """The same by their digests and the marks of their classes."""
         self._is_unclear: dict[str, bool] = {}
+        self._first_contents: dict[tuple[str, str], int] = {}
 
     async def check_owner(self, call: Call) -> None:
         """Warn if a call gets what was stored for another object or closure. Other settings look the same."""
@@ -72,6 +78,16 @@ class MixUps:
         elif own := self._of_other_owners.pop(call.digest, {}).get(call.owner):
             # Later calls don't count, since a counter that the step raises passes through its stored values again.
             self._own_calls[call.name] = own
+
+    def warn_of_hidden_difference(self, call: Call, classes: str, values: list[object]) -> None:
+        """Warn if this execution has made an equal call whose values differ in what their JSON hides."""
+        content = content_hash(values)
+        if self._first_contents.setdefault((call.digest, classes), content) != content:
+            once = "only the first call is made", ", and name it in once_per"
+            other = "a deploy that adds or reorders such calls makes one twice and skips another", ""
+            call.caller.scope.run.replay.notes.warn(
+                _ONLY_HIDDEN.format(call.label, *(once if call.once_per else other))
+            )
 
     def minds_classes(self, call: Call) -> bool:
         """Return whether the stored classes are worth reading. They aren't for a plain step with clear annotations."""

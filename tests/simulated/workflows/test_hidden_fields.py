@@ -1,0 +1,180 @@
+"""Values can differ in what their JSON hides, and a run must not take one for the other without a word."""
+
+from decimal import Decimal
+
+import pytest
+from pydantic import BaseModel, Field, SecretStr
+
+import tallystick
+from tallystick.runs.pitfalls import warn_once
+from tests.simulated.workflows.harness import happened, simulated
+from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.test_replaced_steps import prompt, sent, waiting
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings():
+    warn_once.cache_clear()
+
+
+class Method(BaseModel):
+    pass
+
+
+class Transfer(Method):
+    iban: str
+
+
+class Payout(BaseModel):
+    memo: str = ""
+    method: Method | None = None
+    secret: SecretStr | None = None
+    excluded: str = Field("", exclude=True)
+    _private: str = ""
+
+    def with_private(self, iban):
+        self._private = iban
+        return self
+
+
+HIDING = {
+    "subclass": lambda iban, memo="": Payout(memo=memo, method=Transfer(iban=iban)),
+    "secret": lambda iban, memo="": Payout(memo=memo, secret=iban),
+    "excluded": lambda iban, memo="": Payout(memo=memo, excluded=iban),
+    "private": lambda iban: Payout().with_private(iban),
+    "bare secret": SecretStr,
+}
+
+
+@tallystick.step
+async def balance(payout):
+    return 0
+
+
+@tallystick.step(name="pay-out", once_per="payout")
+async def pay_once(payout, *, effect_key):
+    happened.append("paid")
+
+
+@tallystick.workflow(strict=True)
+async def handles(agent, how, ibans, *, is_once=False):
+    for iban in ibans:
+        await (pay_once if is_once else balance)(HIDING[how](iban))
+
+
+async def warnings_of(client, *args, **options):
+    async with client.worker(handles):
+        await (run := await client.agent("a").start(handles, *args, **options)).result()
+    return " ".join((await run.info()).warnings)
+
+
+@pytest.mark.parametrize("how", HIDING)
+@simulated()
+async def test_a_run_gets_a_warning_if_only_hidden_content_distinguishes_two_calls(cluster, client, how):
+    assert await warnings_of(client, how, ["DE1", "DE1"]) == ""
+    warnings = await warnings_of(client, how, ["DE1", "DE2"])
+    assert "Pass what distinguishes them as a plain argument" in warnings
+    assert "DE" not in warnings
+
+
+@pytest.mark.parametrize("how", ["excluded", "private"])
+@simulated()
+async def test_once_per_warns_if_it_skips_a_value_that_differs_in_an_unstored_field(cluster, client, how, caplog):
+    assert "only the first call is made" in await warnings_of(client, how, ["DE1", "DE2"], is_once=True)
+    assert "happens once per Payout, which is compared by its JSON" in caplog.text
+    assert happened == ["paid"]
+
+
+@pytest.mark.parametrize(("how", "paid"), [("secret", 1), ("bare secret", 0)])
+@simulated()
+async def test_once_per_refuses_values_that_differ_only_in_a_secret(cluster, client, how, paid):
+    with pytest.raises(tallystick.Invalid, match="only asterisks"):
+        await client.agent("a").run(handles, how, ["DE1", "DE2"], is_once=True)
+    assert len(happened) == paid
+
+
+@simulated()
+async def test_once_per_warns_each_run_that_a_secret_does_not_count(cluster, client):
+    for iban in ("DE1", "DE2"):
+        assert "has a secret, which doesn't count" in await warnings_of(client, "secret", [iban], is_once=True)
+
+
+@tallystick.step
+async def pay(payout: Payout, *, effect_key):
+    happened.append(payout.method.iban)
+
+
+@tallystick.workflow(strict=True)
+async def gains_a_payout(agent):
+    for iban in ["DE2"] if prompt() == "old prompt" else ["DE1", "DE2"]:
+        await pay(HIDING["subclass"](iban))
+    await agent.receive()
+    await agent.sleep(600)
+
+
+@simulated()
+async def test_a_run_is_held_before_it_repeats_an_effect_for_the_fields_of_a_subclass(cluster, client):
+    async with client.worker(gains_a_payout):
+        run = await waiting(client, gains_a_payout)
+        happened.append("new prompt")
+        await client.agent("a").send("thanks")
+        assert "other fields of a subclass" in (await is_held(run)).detail
+    assert sent() == ["DE2"]
+
+
+@tallystick.step(identified_by=(), attempts=1)
+async def transfer(payout, *, effect_key):
+    happened.append(payout)
+    if len(happened) == 1:
+        raise ConnectionError
+
+
+async def repeat_transfer(client, first, second):
+    async def transfers(agent):
+        await transfer(second if happened else first)
+
+    with pytest.raises(ConnectionError):
+        await client.agent("a").run(transfers)
+    await client.agent("a").run(transfers)
+
+
+@pytest.mark.parametrize("how", ["subclass", "secret", "excluded"])
+@simulated()
+async def test_a_repeated_call_gets_no_stored_argument_that_has_lost_content(cluster, client, how, caplog):
+    payouts = [HIDING[how]("DE1", memo) for memo in ("old", "new")]
+    await repeat_transfer(client, *payouts)
+    assert happened == payouts
+    assert "is repeated with its effect_key, but with new arguments" in caplog.text
+
+
+@simulated()
+async def test_a_repeated_call_logs_that_its_stored_argument_has_lost_a_type(cluster, client, caplog):
+    await repeat_transfer(client, {"amount": Decimal("1.5")}, {"amount": Decimal("2.5")})
+    assert happened[1] == {"amount": "1.5"}
+    assert "type Decimal, which a run gets as str" in caplog.text
+
+
+@tallystick.step(attempts=1)
+async def fails():
+    raise LookupError(range(3))
+
+
+@tallystick.workflow
+async def reports(agent, uses_repr):
+    try:
+        await fails()
+    except LookupError as error:
+        text = repr(error) if uses_repr else str(error)
+    await agent.sleep(600)
+    return text
+
+
+@pytest.mark.parametrize("uses_repr", [False, True])
+@simulated()
+async def test_a_run_gets_a_warning_if_repr_shows_a_part_of_an_error_that_was_not_stored(cluster, client, uses_repr):
+    async with client.worker(reports):
+        text = await (run := await client.agent("a").start(reports, uses_repr)).result(timeout_s=900)
+    assert (text == "range(0, 3)") != uses_repr
+    assert ["from repr()" in each for each in (await run.info()).warnings] == [True] * uses_repr
