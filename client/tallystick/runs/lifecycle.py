@@ -28,6 +28,7 @@ from tallystick.runs.changes.former_calls import Values, former_runs, has_classe
 from tallystick.runs.child_runs import ChildCall
 from tallystick.runs.current import RUN_GUARD
 from tallystick.runs.equal_calls import Origins
+from tallystick.runs.hidden_fields import loses_content
 from tallystick.runs.identity import (
     FIRST_RUN,
     NOTE,
@@ -182,7 +183,7 @@ class Runs:
                 )
             classes = classes_in([values])
             if resume and has_objects(classes):
-                await self._check_classes(function, found, classes)
+                await self._check_classes(function, found, classes, values)
             if not resume:
                 await self._end(found.name, self._log(found), may_have_questions=_has_questions(lease))
                 found = _Found(next_run(identity_of(found.name), ended_name(found.name)))
@@ -356,7 +357,7 @@ class Runs:
                 return _Found(name, earlier)
         return None
 
-    async def _check_classes(self, function: Callable[..., object], found: _Found, own: str) -> None:
+    async def _check_classes(self, function: Callable[..., object], found: _Found, own: str, values: object) -> None:
         """Refuse to continue a run that is known to have had other arguments, although their JSON is the same."""
         if not (begun_seq := min((step.begun_seq for step in found.earlier if not is_error(step.name)), default=0)):
             return
@@ -370,6 +371,8 @@ class Runs:
                 function_name(function),
                 ADD_FIELD,
             )
+        if loses_content(values):
+            pitfalls.continued_with_hidden_content(function_name(function))
 
     async def _load_lasting(
         self, replay: Replay, log: AgentLog, found: _Found, start: lease_pb2.RunStart | None

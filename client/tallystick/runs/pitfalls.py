@@ -162,6 +162,15 @@ def once_per_object(label: str, kind: str) -> None:
     )
 
 
+def continued_with_hidden_content(function: str) -> None:
+    """A plain run is found by arguments whose JSON lacks some of their content."""
+    warn_once(
+        f"the unfinished run of {function} is continued, but its arguments have a secret, an excluded field or a field "
+        "of a subclass, which don't identify a run. If only they say whom it is for, this call gets the results of "
+        "another one, so pass a plain id too"
+    )
+
+
 def object_differs(what: str, fields: Iterable[str]) -> None:
     """A method gets what was stored for another object."""
     warn_once(

@@ -161,6 +161,19 @@ async def fails():
     raise LookupError(range(3))
 
 
+@pytest.mark.parametrize("how", ["subclass", "secret", "excluded", "bare secret"])
+@simulated()
+async def test_a_plain_run_logs_that_hidden_content_has_not_identified_it(cluster, client, how, caplog):
+    async def looks_up(agent, payout):
+        await balance(payout)
+        await fails()
+
+    for iban, is_continued in (("DE1", False), ("DE2", True)):
+        with pytest.raises(LookupError):
+            await client.agent("a").run(looks_up, HIDING[how](iban))
+        assert ("which don't identify a run" in caplog.text) == is_continued
+
+
 @tallystick.workflow
 async def reports(agent, uses_repr):
     try:
