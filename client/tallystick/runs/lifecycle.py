@@ -229,7 +229,7 @@ class Runs:
                 if child is not None:  # First, or a kill in between would let the child try again.
                     await child.ended(error)
                 with suppress(TallystickError):  # The next execution then raises the failure once more, and forgets it.
-                    await replay.notes.forget(to_try_again(scope, error))
+                    await replay.notes.forget(await to_try_again(scope, error))
                 await _store_error(self._agent, name, error)
                 raise
             replay.warn_if_past_cancel(scope)

@@ -677,14 +677,14 @@ class Replay:
                 mark_final(error)  # Another attempt would begin the work that was cancelled.
             if call.is_limited and self.permits:
                 await self.permits.wait_for_threads()
-            call.to_forget = to_try_again(inner, error)
+            call.to_forget = await to_try_again(inner, error)
             call.cleanups |= inner.failures.cleanups(error)
             if not call.label.startswith("graph."):  # A graph continues from its checkpoint, and not from its top.
                 self.after_error(inner).note_calls(call.to_forget)
             raise
         except asyncio.CancelledError as error:
             if not (self.control or call.has_lost) and is_own_cancel(error, cancels):
-                call.has_raised_cancel, call.to_forget = True, to_try_again(inner, error)
+                call.has_raised_cancel, call.to_forget = True, await to_try_again(inner, error)
             elif not call.label.startswith("graph."):
                 forget_after_cancel(inner)
             raise

@@ -10,7 +10,7 @@ from tallystick._model.json import JSON
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import RESULT
 from tallystick.runs.notes import FAILURE, Note
-from tallystick.runs.retries.failed_calls import FALLBACK_WARNING, fallback_among
+from tallystick.runs.retries.failed_calls import FALLBACK_WARNING, fallback_among, handled_before
 from tallystick.runs.retries.failures import EFFECT_AFTER, STEP_AFTER, Failure
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Scope
@@ -46,7 +46,9 @@ class Retry:
             self._replay.divergence.note_fallbacks(self._replay.retries, fallbacks)
         if not isinstance(error, GiveUp):
             repeated = failures.that_ended(as_raised, is_strict=self._replay.divergence.is_strict)
-            replaced = failures.replaced(error, by_own_errors=True)
+            handled = await handled_before(self._scope, error, repeated)
+            repeated = [each for each in repeated if each not in handled]
+            replaced = failures.replaced(error, by_own_errors=True) | handled
             self._warn_of_failure(may_repeat_call=not replaced.isdisjoint(repeated))
             if effect := failures.failed_effect_after(repeated):
                 self._replay.notes.warn(

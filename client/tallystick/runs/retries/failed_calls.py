@@ -95,10 +95,12 @@ def record_end(scope: Scope, error: BaseException) -> None:
         pitfalls.cleaned_up_while_waiting(cleanup)
 
 
-def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
+async def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
     """Return the notes to forget after an error has ended a plain run or an attempt. `failures.py` says which."""
     record_end(scope, error)
     forgotten = scope.failures.forgotten_by(error, is_strict=scope.run.replay.divergence.is_strict)
+    handled = await handled_before(scope, error, forgotten)
+    forgotten = [each for each in forgotten if each not in handled]
     if scope.failures.is_of_calls(error):
         mark_final(error)  # It may be a copy of the one that was marked.
     elif scope.inside and isinstance(error, Exception):
@@ -114,6 +116,30 @@ def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
         if not scope.inside:
             pitfalls.warn_once(FALLBACK_WARNING.format(step))
     return notes
+
+
+async def handled_before(scope: Scope, error: BaseException, failures: Iterable[Failure]) -> set[Failure]:
+    """Return the failures after which an earlier execution has made a call that this replay has ended too early for.
+
+    That call may be a fallback, and a bad deploy or a part of the error that wasn't stored can end a replay before it.
+    """
+    if not (replayed := [each for each in failures if each.notes[0].seq]):
+        return set()
+    replay = scope.run.replay
+    unasked = await replay.divergence.candidates.unasked(scope)
+    unasked = [each for each in unasked if not scope.inside or scope.id in each.origin.outer_ids]
+    if is_passed_on := scope.failures.is_of_calls(error) or only_wraps(error):
+        unasked = [each for each in unasked if each.origin.in_handler]  # Any other may be that of a parallel task.
+    if (last := max(unasked, key=lambda each: each.seq, default=None)) is None:
+        return set()
+    handled = {each for each in replayed if each.notes[0].seq < last.seq}
+    if handled and is_passed_on:
+        replay.notes.warn(
+            f"a replay has ended with an error that the run had handled before, by calling {last.label}. That may have "
+            "been a fallback, so the failed call isn't tried again. Restore the code that handles the error, or start "
+            "a new run"
+        )
+    return handled
 
 
 def _warn_of_undo(scope: Scope, error: Exception) -> None:

@@ -7,6 +7,7 @@
 
 The same holds for an attempt at a step that calls steps. But a fallback must not happen beside the call that it has
 replaced, so a failure stays if its handler has done work, and a later error has come from there or from further on.
+It also stays if a replay ends before it has come to that work; `failed_calls.handled_before` finds those failures.
 An attempt that is cancelled, as by a failed sibling, forgets the failures that no call followed.
 """
 
