@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Sequence
 from contextlib import suppress
+from decimal import Decimal
 
 import click
 
@@ -65,7 +66,11 @@ def _text(value: JSON) -> str:
 
 
 def _accepts(question: Question) -> str:
-    return "yes or no" if question.response_schema is None else compact_json(question.response_schema, _WIDTH)
+    if (schema := question.response_schema) is None:
+        return "yes or no"
+    if isinstance(schema, dict) and schema.keys() == {YES_AND_NO}:
+        return "yes, no or any other value"
+    return compact_json(schema, _WIDTH)
 
 
 @click.command()
@@ -114,10 +119,16 @@ async def _value(client: Client, question_id: str, text: str, agent: str | None)
             return text if is_yes is None else is_yes
         if is_yes is not None and isinstance(schema, dict) and YES_AND_NO in schema:
             return is_yes
+        takes_text = fits(question, text)
+        takes_anything = takes_text and fits(question, [])  # So it asks neither for a truth value nor for a decimal.
         with suppress(ValueError, Invalid):
-            return check_answer(question, json.loads(text))
-        # A schema that takes a list as well as a text takes anything, so it doesn't ask for a truth value.
-        if is_yes is not None and fits(question, is_yes) and not (fits(question, text) and fits(question, [])):
+            value: JSON = json.loads(text)
+            if isinstance(value, float) and takes_text and not takes_anything and Decimal(text) != Decimal(str(value)):
+                return text  # A float would lose digits.
+            if isinstance(value, dict | list) and not takes_text:
+                return value  # If it doesn't fit, the error names the field.
+            return check_answer(question, value)
+        if is_yes is not None and fits(question, is_yes) and not takes_anything:
             return is_yes
         if is_yes is False and schema == {}:
             warning = f"warning: the agent gets the text {text!r}, which Python counts as true. Only `false` is false."

@@ -1,6 +1,7 @@
 """What `tallystick answer ID no` gives the agent, for each kind of question."""
 
 import asyncio
+from decimal import Decimal
 
 import pytest
 
@@ -28,6 +29,20 @@ def test_a_bare_no_declines_or_warns(says, schema, answer, warns):
             await cluster.sleep(5)
             said = await says(cluster, "answer", "q", "no")
             assert (await asking, "counts as true" in said.err) == (answer, warns)
+
+    with SimCluster(nodes=1, seed=2) as cluster:
+        cluster.run(scenario, within_s=60)
+
+
+def test_an_answer_keeps_its_digits_and_an_error_names_its_field(says):
+    async def scenario(cluster):
+        async with cluster.connect() as client:
+            sums = {"type": "object", "properties": {"sum": {"type": "integer"}}}
+            for name, schema in (("sums", sums), ("sum", Decimal)):
+                with pytest.raises(TimeoutError):
+                    await client.agent("ann").ask("How much?", id=name, response_schema=schema, timeout_s=0)
+            assert "at /sum" in (await says(cluster, "answer", "sums", '{"sum": "all"}')).err
+            assert "12345678901234567.89" in (await says(cluster, "answer", "sum", "12345678901234567.89")).out
 
     with SimCluster(nodes=1, seed=2) as cluster:
         cluster.run(scenario, within_s=60)
