@@ -154,7 +154,12 @@ def sorted_keys(value: Mapping[Any, object]) -> list[Any]:
 def _dumped(model: Any, **options: bool) -> object:
     if getattr(model.model_dump, "__module__", "") == "pydantic.main":  # A class's own method may lack this option.
         options["warnings"] = False  # They would print the parts of a reply that are newer than its SDK.
-    return model.model_dump(by_alias=True, round_trip=True, **options)
+    try:
+        return model.model_dump(by_alias=True, round_trip=True, **options)
+    except TypeError as error:
+        if "unhashable" not in str(error):
+            raise
+        raise _refused(model, "it has a set of models or dataclasses; use a list or a tuple for that field") from None
 
 
 def _without_unset_nulls(model: Any) -> object:

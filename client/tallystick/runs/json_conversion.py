@@ -18,6 +18,7 @@ import warnings
 from collections import abc
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from copy import deepcopy
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -31,7 +32,16 @@ from tallystick._util.signatures import annotation, field_annotations
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.annotated_classes import allowed_classes
 from tallystick.runs.losses import SCALARS, Loss, first_loss, first_lost_key
-from tallystick.runs.shapes import Shapes, lost_objects, marked_like
+from tallystick.runs.shapes import (
+    Shapes,
+    has_factories,
+    lost_objects,
+    made_defaults,
+    marked_like,
+    named_shape,
+    one_way_aliases,
+    with_read_keys,
+)
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -86,7 +96,38 @@ class Types:
             stored = with_shape(stored, shape)
         if not is_exact:
             self.log_loss("return", result, stored)
+            if isinstance(without_shape(stored), dict | list) and any(self.classes(["return"])):
+                return self._with_made_defaults(stored)
         return stored
+
+    def _with_made_defaults(self, stored: JSON) -> JSON:
+        """A function may return a dict for a class, whose factories would make other defaults in each replay."""
+        with suppress(Exception):  # Validators may raise anything, and `convert` reports that.
+            value, filled = self.validate("return", deepcopy(stored)), deepcopy(stored)
+            for _, owner, key, made in (defaults := list(made_defaults(value, without_shape(filled)))):
+                owner[key] = made
+            if defaults and not isinstance(filled, Shaped):
+                filled = with_shape(filled, named_shape(value))  # Those fields stay unset.
+            with suppress(ValueError):  # A default need not be valid input.
+                if to_json(value) == to_json(self.validate("return", deepcopy(filled))):
+                    return filled if defaults else stored
+            self._log_if_unstable("return", value, deepcopy(stored))
+        return stored
+
+    def with_first_defaults(self, stored: JSON, fill: Callable[..., Any]) -> JSON:
+        """Complete a stored result whose class has gained a field with a factory. `fill` is `Scope.first_defaults`."""
+        if self._result_has_factories:
+            with suppress(Exception):
+                value = self.validate("return", deepcopy(stored))
+                if any(made_defaults(value, without_shape(stored))):
+                    made: Any = self._with_made_defaults(stored)
+                    if made is not stored:
+                        return with_shape(without_shape(fill(value, stored)[0]), made.shape)
+        return stored
+
+    @functools.cached_property
+    def _result_has_factories(self) -> bool:
+        return not self.is_json("return") and any(map(has_factories, self.classes(["return"])))
 
     def log_loss(self, name: str, value: object, stored: JSON, remedy: str = "", *, must_fit: bool = False) -> None:
         """Log once if the value of the parameter `name`, or of "return", will not come back as it is."""
@@ -107,14 +148,18 @@ class Types:
                     value = marked_like(self.validate(name, filled), value)
                 if to_json(value) == to_json(self.validate(name, filled)):
                     return value
-            if name not in self._warned and to_json(value) != to_json(self.validate(name, stored)):
-                self._warned.add(name)
-                logger.warning(
-                    "%s gets another value in each replay, so the steps that take it are repeated. Its type makes up "
-                    "a field that the run cannot keep, as a validator may. Send that field, or fill it in a step",
-                    name if self._function is reader else f"{self._shown}: its {_place(name)}",
-                )
+            self._log_if_unstable(name, value, stored)
         return value
+
+    def _log_if_unstable(self, name: str, value: object, stored: JSON) -> None:
+        if name not in self._warned and to_json(value) != to_json(self.validate(name, stored)):
+            self._warned.add(name)
+            logger.warning(
+                "%s gets another value in each replay, so the steps that take it are repeated. Its type makes up a "
+                "field that the run cannot keep, as a validator may. %s",
+                name if self._function is reader else f"{self._shown}: its {_place(name)}",
+                "Return an object of that type" if name == "return" else "Send that field, or fill it in a step",
+            )
 
     def log_gained_nulls(self, name: str, value: object, stored: JSON) -> None:
         """Log once if a model inside of a value is stored with `null` for fields that it had left unset."""
@@ -177,6 +222,8 @@ class Types:
             return self._from_json.convert(wanted, plain) if checks_json else plain
         try:
             restored = self.shapes.restore(wanted, plain, shape)
+            if name == "state" and self._state_has_one_way_aliases:
+                restored = with_read_keys(restored, plain, functools.partial(self._as_type, wanted))
         except ValueError:
             if "fits" in shape and "rivals" in shape:  # As JSON, it would fail each `isinstance` without an error.
                 raise self._changed_class(name, "no longer fits the classes of its annotation") from None
@@ -191,6 +238,10 @@ class Types:
             if name != "state":  # `StepState` warns when a step changes the class.
                 self._log(name, self.shapes.ambiguous_class(wanted, restored, plain, shape))
         return restored
+
+    @functools.cached_property
+    def _state_has_one_way_aliases(self) -> bool:
+        return any(map(one_way_aliases, self.classes(["state"])))
 
     def _changed_class(self, name: str, problem: str) -> Invalid:
         what = name if self._function is reader else f"{self._shown}: its stored {_place(name)}"

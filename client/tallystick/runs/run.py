@@ -192,7 +192,12 @@ class Run:
             call.owner = owner_digest(step_call.owner, step.function)
             call.is_limited = step.retry.limit is not None
             with self._comparing_closures(call, step.function):
-                return await replay.call(call, make)
+                result = await replay.call(call, make)
+        if not call.has_outcome:
+            return result
+        return step.types.with_first_defaults(
+            result, partial(caller.scope.first_defaults, ["result", call.name], counts=False)
+        )
 
     def _holding_state(self, call: Call, step: StepFunction) -> AbstractAsyncContextManager[None]:
         def hold(lock: asyncio.Lock) -> AbstractAsyncContextManager[None]:

@@ -30,6 +30,7 @@ import dataclasses
 import functools
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from copy import deepcopy
 from datetime import datetime
 from enum import Enum
 from types import MappingProxyType
@@ -375,6 +376,43 @@ def made_defaults(value: Any, stored: Any, path: str = "") -> Iterator[tuple[str
                 with suppress(Invalid):
                     check_no_masked_secret(part, made := to_json(part))
                     yield f"{path}/{name}", stored, key, made
+
+
+def has_factories(kind: Any) -> bool:
+    """Return whether a class has a default that may differ from one object to the next."""
+    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else getattr(kind, "model_fields", {}).values()
+    return any(callable(each.default_factory) and each.default_factory not in (list, dict, set) for each in fields)
+
+
+def one_way_aliases(kind: Any) -> dict[str, tuple[str, str]]:
+    """Return the fields of a model that it writes under one key and reads from another, each with those two keys."""
+    found = {}
+    for name, field in getattr(kind, "model_fields", {}).items():
+        read = next(iter(getattr(field.validation_alias, "choices", ())), field.validation_alias) or name
+        if isinstance(read, str) and read != (written := field.serialization_alias or name):
+            found[name] = written, read
+    return found
+
+
+def with_read_keys(value: object, stored: JSON, validate: Callable[[JSON], object]) -> object:
+    """Return a value that was made from `stored`, with the stored values of its `one_way_aliases`."""
+    stored = deepcopy(stored)
+    for _ in range(MAX_DEPTH):  # The parts of such a field show only once it has been read.
+        missed = [
+            (part, written, read)
+            for each, part, _ in _with_json(value, stored, named_shape(value))
+            for name, (written, read) in one_way_aliases(type(each)).items()
+            if isinstance(part, dict) and written in part and read not in part and name not in each.model_fields_set
+        ]
+        if not missed:
+            break
+        for part, written, read in missed:
+            part[read] = part[written]
+        try:
+            value = validate(stored)
+        except ValueError:  # It writes what it doesn't take as input.
+            break
+    return value
 
 
 def marked_like(value: object, other: object) -> object:

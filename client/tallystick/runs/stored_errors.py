@@ -12,6 +12,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import cache, partial
@@ -22,11 +23,13 @@ from typing import Any, Final, NoReturn, cast
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from tallystick._model.conversion import is_model, stored_fields
+from tallystick._model.conversion import is_model, stored_fields, to_json
 from tallystick._model.json import JSON, PAYLOAD, decode, dumps, encode
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT
+from tallystick.runs.hidden_fields import content_hash
 from tallystick.runs.identity import module_name
+from tallystick.runs.json_conversion import Types
 from tallystick.runs.shapes import in_zone
 
 VALUE_BYTES: Final = 64 * 1024
@@ -61,6 +64,9 @@ _HARMLESS_HEADER: Final = re.compile(
 _CLASS: Final = "__class__"
 """Among the fields of an object: the names of its class and of the script, and whether no field is missing."""
 
+_AS_RESULT: Final = "__json__"
+"""Among the fields of a model or a dataclass: its JSON and its shape, if only those restore it."""
+
 _FROM_TEXT: Final[dict[type, Callable[[str], object]]] = {
     Decimal: Decimal,
     UUID: UUID,
@@ -71,7 +77,7 @@ _FROM_TEXT: Final[dict[type, Callable[[str], object]]] = {
     PurePosixPath: PurePosixPath,
 }
 _CONTAINERS: Final[dict[str, type]] = {"list": list, "set": set, "frozenset": frozenset}
-_WHOLE: Final = frozenset({"json", "enum", "text", "zoned", "duration", "container"})
+_WHOLE: Final = frozenset({"json", "enum", "text", "zoned", "duration", "container", "class"})
 """The kinds of stored values that come back as they were."""
 
 _PYDANTIC: Final = ["pydantic_core._pydantic_core", "ValidationError"]
@@ -332,8 +338,10 @@ def _not_kept(place: str) -> Invalid:
 
 
 def _fields(value: object) -> Iterator[tuple[str, object]]:
-    """Yield the attributes of an object: those in its dictionary, and slots such as `errno`."""
-    yield from ((name, each) for name, each in getattr(value, "__dict__", {}).items() if _is_name(name))
+    """Yield the attributes of an object: those in its dictionary, a model's extra fields, and slots such as `errno`."""
+    extra = cast("Any", value).model_extra if is_model(value) else None
+    for fields in (getattr(value, "__dict__", {}), extra or {}):
+        yield from ((name, each) for name, each in fields.items() if _is_name(name))
     for kind in type(value).__mro__:
         for name, member in vars(kind).items():
             if isinstance(member, MemberDescriptorType) and not name.startswith("__"):
@@ -377,6 +385,8 @@ def _described(value: object, depth: int) -> list[Any]:
         return ["zoned", str(value), value.tzinfo.key]
     if type(value) is timedelta:
         return ["duration", value.days, value.seconds, value.microseconds]
+    if isinstance(value, type):
+        return ["class", _class_name(value), module_name(value)]
     if depth >= _DEPTH:
         return ["lost"]
     if whole := _whole_container(value, depth):
@@ -388,13 +398,43 @@ def _described(value: object, depth: int) -> list[Any]:
     public = ((name, each) for name, each in _fields(value) if not name.startswith("_"))
     fields = {name: _stored_field(name, each, _DEPTH) for name, each in islice(public, PARTS)}
     kept = {name: each for name, each in fields.items() if each != ["lost"]}
-    others = [name for name in dir(value) if _is_name(name) and not name.startswith("_") and name not in kept]
+    others = [name for name in sorted({*dir(value), *fields} - kept.keys()) if _is_name(name) and name[:1] != "_"]
     kind = type(value)
     is_record = (names := stored_fields(kind)) is not None and fields.keys() == set(names)
     is_whole = is_record and fields == kept and not _has_private_fields(value)
     kept[_CLASS] = ["json", [*_class_name(kind), module_name(kind), is_whole]]  # 0.3.0 takes it for a field.
+    if is_model(value):
+        kept[_CLASS][1].append([name for name in fields if name not in cast("Any", value).model_fields_set])
+    if names is not None and not is_whole and (as_result := _as_result(value)):
+        kept[_AS_RESULT] = ["json", as_result]
     is_true = not (hasattr(value, "__bool__") or hasattr(value, "__len__"))
-    return ["object", kept, others if len(others) <= PARTS else None, is_true]
+    may_have_more = len(others) > PARTS or (hasattr(kind, "__getattr__") and not is_model(value))
+    return ["object", kept, None if may_have_more else others, is_true]
+
+
+def _as_result(value: object) -> list[Any] | None:
+    """Return an object as a step's result is stored, if it then comes back whole and has no credentials."""
+    with suppress(Exception):  # It may have no JSON, and validators may raise anything.
+        if not _is_json(stored := to_json(value)) or _has_credentials(stored):
+            return None
+        shape, is_exact = Types(_as_result).shapes.shape_as(type(value), value, stored)
+        copy = _from_result(type(value), [stored, shape])
+        is_whole = is_exact and repr(copy) == repr(value) and content_hash([copy]) == content_hash([value])
+        if is_whole and _is_json([stored, shape]) and not _has_credentials(stored):  # It may have gained fields.
+            return [stored, shape]
+    return None
+
+
+def _from_result(kind: type, as_result: list[Any]) -> object:
+    return Types(_as_result).shapes.restore(kind, *deepcopy(as_result))
+
+
+def _has_credentials(value: JSON) -> bool:
+    if isinstance(value, dict):
+        return any(
+            _has_credentials(each) or (each is not None and _CREDENTIALS.search(key)) for key, each in value.items()
+        )
+    return isinstance(value, list) and any(map(_has_credentials, value))
 
 
 def _whole_container(value: Any, depth: int) -> list[Any] | None:
@@ -412,7 +452,7 @@ def _whole_container(value: Any, depth: int) -> list[Any] | None:
 def _is_whole(stored: list[Any]) -> bool:
     if stored[0] == "tuple":
         return all(map(_is_whole, stored[1]))
-    return bool(stored[1][_CLASS][1][3]) if stored[0] == "object" else stored[0] in _WHOLE
+    return bool(stored[1][_CLASS][1][3] or _AS_RESULT in stored[1]) if stored[0] == "object" else stored[0] in _WHOLE
 
 
 def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
@@ -429,6 +469,9 @@ def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
         case ["zoned", text, zone]:
             with suppress(ValueError):
                 return in_zone(datetime.fromisoformat(text), zone)
+        case ["class", names, module]:
+            if (kind := _find_class(names, object, module)) is not None:
+                return kind
         case ["duration", *parts]:
             return timedelta(*parts)
         case ["container", name, parts]:
@@ -468,17 +511,20 @@ def _class_of_object(described: Any) -> Any:
 def _whole_record(stored: dict[str, Any]) -> object:
     """Return a model or a dataclass if all its fields were stored, and its class still has just these."""
     fields = stored.copy()
-    described = fields.pop(_CLASS, None)
-    if not (isinstance(described, list) and described[3] and (kind := _class_of_object(described))):
-        return None
-    if (names := stored_fields(kind)) is None or fields.keys() != set(names):
+    described, as_result = fields.pop(_CLASS, None), fields.pop(_AS_RESULT, None)
+    if not (isinstance(described, list) and (described[3] or as_result) and (kind := _class_of_object(described))):
         return None
     with suppress(Exception):
+        if as_result:
+            return record if to_json(record := _from_result(kind, as_result)) == as_result[0] else None
+        if (names := stored_fields(kind)) is None or fields.keys() != set(names):
+            return None
         record = kind.model_construct() if hasattr(kind, "model_construct") else object.__new__(kind)
-        for name, value in fields.items():
-            object.__setattr__(record, name, value)
+        getattr(record, "__dict__", {}).clear()  # Its defaults would come first in its text.
+        for name in names:
+            object.__setattr__(record, name, fields[name])
         if is_model(record):
-            record.model_fields_set.update(fields)
+            record.model_fields_set.update(fields.keys() - (described[4] if len(described) > 4 else ()))
         return record
     return None
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import anyio
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, create_model
 
 import tallystick
 from tallystick import Invalid, RunCancelled, testing
@@ -87,6 +87,59 @@ class Order(BaseModel):
 class Cart:
     orders: list[Order]
     number: int = field(default_factory=itertools.count().__next__)
+
+
+@tallystick.step
+async def extract() -> list[Cart]:
+    return [{"orders": [{}]}]
+
+
+@tallystick.step(name="look-up", once_per="shop")
+async def look_up(shop, *, effect_key) -> Order:
+    return {}
+
+
+@tallystick.workflow
+async def chooses(agent) -> Order:
+    return {}
+
+
+@tallystick.workflow(strict=True)
+async def extracts(agent):
+    (cart,), order = await extract(), await look_up("north")
+    chosen = await (await agent.client.agent("b").start(chooses)).result()
+    await note([cart.number, cart.orders[0].number, order.number, chosen.number])
+    await agent.sleep(60)
+    return order.number, order.model_dump(exclude_unset=True)
+
+
+@pytest.mark.slow
+@simulated()
+async def test_a_dict_that_is_returned_for_a_class_keeps_its_first_defaults(cluster, client):
+    async with client.worker(extracts, chooses):
+        results = [await (await client.agent("a").start(extracts)).result() for _ in range(2)]
+    assert len(happened) == 2
+    assert results == [[happened[0][2], {}]] * 2
+
+
+@pytest.mark.slow
+@simulated()
+async def test_a_stored_result_keeps_the_first_default_of_a_field_that_its_class_has_gained(cluster, client):
+    def version(kind):
+        async def fetch():
+            return kind()
+
+        fetch.__annotations__["return"] = kind
+        return tallystick.step(name="fetch")(fetch)
+
+    async def numbers(agent):
+        await note(getattr(await fetch(), "number", None))
+        await agent.ask("Go on?", timeout_s=0)
+
+    for fetch in map(version, (create_model("Order"), Order, Order)):  # noqa: B007 - `numbers` calls it
+        with pytest.raises(TimeoutError):
+            await client.agent("a").run(numbers)
+    assert len(happened) == 2
 
 
 @tallystick.workflow

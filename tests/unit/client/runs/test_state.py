@@ -189,3 +189,23 @@ def test_any_changes_of_long_lists_and_objects_are_stored_exactly(seed: int) -> 
     chat = Chat({"texts": messages(45), "flags": [0, 1] * 22, "by_name": {f"k{n}": {"a": "x"} for n in range(45)}})
     for _ in range(60):
         chat.step(change)
+
+
+class Line(BaseModel):
+    written: int = Field(0, serialization_alias="asWritten")
+    read: int = Field(0, validation_alias="asRead")
+
+
+class Invoice(BaseModel):
+    lines: list[Line] = Field([], serialization_alias="allLines")
+
+
+def with_invoice(state: Invoice) -> None: ...
+
+
+def test_a_field_with_a_one_way_alias_is_not_reset_by_the_next_step(caplog) -> None:
+    stored = {}
+    for number in (1, 2):
+        stored = changed(with_invoice, stored, lambda state, n=number: state.lines.append(Line(written=n, asRead=n)))
+    assert stored == {"allLines": [{"asWritten": 1, "read": 1}, {"asWritten": 2, "read": 2}]}
+    assert not caplog.text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import itertools
 import pickle
 import sys
 from dataclasses import dataclass
@@ -16,7 +17,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model, field_validator
+from pydantic import BaseModel, ConfigDict, Field, HttpUrl, ValidationError, create_model, field_validator
 from pydantic_core import PydanticCustomError
 
 from tallystick import Invalid
@@ -26,6 +27,8 @@ from tallystick._model.shaped import Shaped, text_with_shape, with_stored_shape
 from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tests.support.typed_values import Change, Choice, Move, Price, Ticket, types_of
+
+NUMBERS = itertools.count(1)
 
 
 def test_a_shape_has_no_value_or_key_that_redaction_would_miss():
@@ -245,6 +248,29 @@ class Fraud:
     code: int
 
 
+class Problem(BaseModel, extra="allow"):
+    field: str
+    hint: str = "none"
+
+
+class Outage(BaseModel):
+    until: datetime
+    page: HttpUrl
+    problems: dict[int, Problem]
+    route: str = Field("", exclude=True)
+
+
+class Dotted(dict):
+    __getattr__ = dict.get
+
+
+class Proxy:
+    def __getattr__(self, name):
+        if name != "pending":
+            raise AttributeError(name)
+        return True
+
+
 class Reason:
     def __init__(self, code):
         self.code = code
@@ -260,11 +286,63 @@ class Reason:
         datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1),
         [Path("rows.csv"), time(9, 30)],
         {"ann@example.com": (550, b"unknown")},
+        Problem(field="iban", hint="short"),
+        Problem(field="iban", pending=True),
+        [Outage(until="2027-01-05T00:00:00Z", page="https://example.com/status", problems={7: {"field": "iban"}})],
+        TimeoutError,
     ],
 )
 def test_a_typed_value_in_an_error_comes_back_whole(value):
     error = rebuilt_error(stored_error(rebuilt_error(stored_error(LookupError(value)))))
     assert (error.args, repr(error)) == ((value,), repr(LookupError(value)))
+
+
+def replayed(body):
+    error = LookupError()
+    error.body = body
+    return rebuilt_error(decode(encode(stored_error(error)))).body
+
+
+def test_a_model_in_an_error_knows_which_fields_were_set():
+    assert replayed(Problem(field="iban")).model_dump(exclude_unset=True) == {"field": "iban"}
+
+
+def test_a_model_with_credentials_keeps_only_its_other_fields():
+    problem = Problem(field="iban", pending=True, api_key="hush")
+    outage = Outage(until="2027-01-05T00:00:00Z", page="https://example.com", problems={7: problem})
+    assert b"hush" not in encode(stored_error(LookupError(problem, outage))["args"])
+    assert replayed(problem).pending is True
+    with pytest.raises(Invalid, match=r"body\.api_key"):
+        getattr(replayed(problem), "api_key", None)
+
+
+def test_an_excluded_field_in_an_error_does_not_fall_back_to_its_default():
+    assert (
+        replayed(Outage(until="2027-01-05T00:00:00Z", page="https://example.com", problems={}, route="b")).route == "b"
+    )
+
+
+@pytest.mark.parametrize("value", [Proxy(), Dotted(pending=True)], ids=["proxy", "dict"])
+def test_an_attribute_that_an_object_made_on_demand_is_not_taken_for_missing(value):
+    with pytest.raises(Invalid, match=r"body\.pending"):
+        getattr(replayed(value), "pending", False)
+
+
+def test_a_set_of_models_is_refused_with_its_remedy():
+    with pytest.raises(Invalid, match="use a list or a tuple"):
+        to_json(create_model("Alert", frauds=(set[Fraud], ...))(frauds={Fraud(3)}))
+
+
+class Numbered(BaseModel):
+    number: int = 0
+
+    def model_post_init(self, context):
+        self.number = self.number or next(NUMBERS)
+
+
+def test_a_dict_for_a_class_that_makes_up_a_field_gets_a_warning(caplog):
+    types_of(Numbered).result_json({})
+    assert "Return an object of that type" in caplog.text
 
 
 @pytest.mark.parametrize("value", [Fraud(3), Charge(amount=3), [Charge(amount=3)]])
