@@ -38,7 +38,6 @@ from tallystick.runs.shapes import (
     lost_objects,
     made_defaults,
     marked_like,
-    named_shape,
     one_way_aliases,
     with_read_keys,
 )
@@ -106,8 +105,9 @@ class Types:
             value, filled = self.validate("return", deepcopy(stored)), deepcopy(stored)
             for _, owner, key, made in (defaults := list(made_defaults(value, without_shape(filled)))):
                 owner[key] = made
-            if defaults and not isinstance(filled, Shaped):
-                filled = with_shape(filled, named_shape(value))  # Those fields stay unset.
+            if defaults:  # Those fields stay unset.
+                plain = without_shape(filled)
+                filled = with_shape(plain, self.shapes.shape_as(self._annotation("return"), value, plain)[0])
             with suppress(ValueError):  # A default need not be valid input.
                 if to_json(value) == to_json(self.validate("return", deepcopy(filled))):
                     return filled if defaults else stored

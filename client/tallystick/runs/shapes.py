@@ -28,6 +28,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import operator
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
@@ -120,6 +121,11 @@ class Shapes:
     def restore(self, wanted: object, value: JSON, shape: Shape) -> object:
         """Return JSON as a type. Raises `ValueError` if it doesn't fit."""
         restored = self._with_classes(wanted, value, shape)
+        if shape and (of_fields := _for_fields(restored, value, shape)) is not shape:
+            if not _has_same_classes(restored, of_fields):
+                with suppress(ValueError):
+                    restored = self._built(wanted, value, shape)
+            shape = _for_fields(restored, value, shape)
         return _marked(restored, shape, self._chosen_otherwise(wanted, restored, value, shape))
 
     def _with_classes(self, wanted: object, value: JSON, shape: Shape) -> object:
@@ -257,6 +263,8 @@ class Shapes:
             kind = next(filter(None, (self._class(each, shape["class"]) for each in annotations)), None)
             return value if kind is None or "cut" in shape else self._object(kind, annotations, value, shape)
         if "items" in shape and isinstance(value, list | dict):
+            if isinstance(value, dict) and len(annotations) == 1:  # It may stand for a class, and have its fields.
+                annotations += tuple(filter(stored_fields, allowed_classes(annotations[0])))
             value, keys = value.copy(), sorted(value) if isinstance(value, dict) else range(len(value))
             for key, inner in zip(keys, shape["items"], strict=False):
                 value[key] = self._with_objects(annotations, value[key], inner)
@@ -435,6 +443,19 @@ def _lacks_keys(restored: object, stored: JSON) -> bool:
     with suppress(Exception):  # Aliases, extra fields and serializers also give it other keys.
         return isinstance(own := to_json(restored), dict) and len(own.keys() & stored.keys()) < len(stored)
     return False
+
+
+def _for_fields(restored: object, stored: JSON, shape: Shape) -> Shape:
+    """Return a shape in which each dict that has become an object has `parts`. It is the same if there is none."""
+    if "items" not in shape:
+        return shape
+    jsons, parts = parts_of(stored), parts_of(restored)
+    if isinstance(stored, dict) and stored_fields(type(restored)) is not None:
+        by_key = {key: (jsons[at], shape["items"][at]) for at, key in enumerate(sorted(stored)[: len(shape["items"])])}
+        found = {name: by_key.get(_json_name(restored, name)) or by_key.get(name) for name in parts}
+        return {"parts": {name: _for_fields(parts[name], *each) for name, each in found.items() if each}}
+    items = [inner and _for_fields(parts.get(at), jsons.get(at), inner) for at, inner in enumerate(shape["items"])]
+    return shape if all(map(operator.is_, items, shape["items"])) else shape | {"items": items}
 
 
 def _json_name(value: Any, name: str) -> str:

@@ -396,11 +396,12 @@ def _described(value: object, depth: int) -> list[Any]:
     if type(value) is tuple and len(value) <= PARTS:
         return ["tuple", [_stored(each, depth + 1) for each in value]]
     public = ((name, each) for name, each in _fields(value) if not name.startswith("_"))
-    fields = {name: _stored_field(name, each, _DEPTH) for name, each in islice(public, PARTS)}
+    kind = type(value)
+    names = stored_fields(kind)
+    fields = {name: _field_of_object(name, each, depth if names else _DEPTH) for name, each in islice(public, PARTS)}
     kept = {name: each for name, each in fields.items() if each != ["lost"]}
     others = [name for name in sorted({*dir(value), *fields} - kept.keys()) if _is_name(name) and name[:1] != "_"]
-    kind = type(value)
-    is_record = (names := stored_fields(kind)) is not None and fields.keys() == set(names)
+    is_record = names is not None and fields.keys() == set(names)
     is_whole = is_record and fields == kept and not _has_private_fields(value)
     kept[_CLASS] = ["json", [*_class_name(kind), module_name(kind), is_whole]]  # 0.3.0 takes it for a field.
     if is_model(value):
@@ -410,6 +411,13 @@ def _described(value: object, depth: int) -> list[Any]:
     is_true = not (hasattr(value, "__bool__") or hasattr(value, "__len__"))
     may_have_more = len(others) > PARTS or (hasattr(kind, "__getattr__") and not is_model(value))
     return ["object", kept, None if may_have_more else others, is_true]
+
+
+def _field_of_object(name: str, value: object, depth: int) -> list[Any]:
+    """Return a field with its parts if they all come back. Any other part may be a client with its credentials."""
+    if depth < _DEPTH and _is_whole(whole := _stored_field(name, value, depth + 1)):
+        return whole
+    return _stored_field(name, value, _DEPTH)
 
 
 def _as_result(value: object) -> list[Any] | None:

@@ -290,6 +290,7 @@ class Reason:
         Problem(field="iban", pending=True),
         [Outage(until="2027-01-05T00:00:00Z", page="https://example.com/status", problems={7: {"field": "iban"}})],
         TimeoutError,
+        Fraud([datetime(2027, 1, 4, tzinfo=UTC), Charge(amount=3)]),
     ],
 )
 def test_a_typed_value_in_an_error_comes_back_whole(value):
@@ -331,6 +332,23 @@ def test_an_attribute_that_an_object_made_on_demand_is_not_taken_for_missing(val
 def test_a_set_of_models_is_refused_with_its_remedy():
     with pytest.raises(Invalid, match="use a list or a tuple"):
         to_json(create_model("Alert", frauds=(set[Fraud], ...))(frauds={Fraud(3)}))
+
+
+class Quote(BaseModel):
+    action: Refund | Charge
+    price: Price | None = Field(None, alias="Price")
+    due: datetime | None = None
+    number: int = Field(default_factory=lambda: 7)
+
+
+@pytest.mark.parametrize("has_price", [False, True])
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_objects_in_a_dict_that_is_read_as_a_model_come_back_as_they_were(is_sent, has_price):
+    given = {"action": Charge(amount=7), "due": datetime(2027, 1, 4, tzinfo=ZoneInfo("Europe/Berlin"))}
+    given |= {"Price": Price(value=5)} if has_price else {}
+    types = types_of(list[Quote])
+    stored = Shaped(to_json([given]), sent_shape([given])) if is_sent else types.result_json([given])
+    assert repr(types.validate("return", stored)) == repr([Quote(**given)])
 
 
 class Numbered(BaseModel):
