@@ -42,6 +42,8 @@ class Call:
         is_limited, is_exclusive: it is a step with a limit, or enters a block whose limit has a concurrency.
         remedy: what a person can do instead of `repeat`, if it is held and has no stored call to keep.
         after_seq: where the newest of the stored results ended that its task has got before it.
+        number: its place among the calls that its scope has begun.
+        work_numbers: if it does work, its place among the work of each scope around it.
         count: distinguishes it from equal calls.
         key: that of its notes. Each wait for one question has its own.
         found, failure: its stored step, and the note of its failure.
@@ -86,6 +88,8 @@ class Call:
     remedy: str = "Undo the last deploy"
 
     after_seq: int = 0
+    number: int = 0
+    work_numbers: tuple[int, ...] = ()
     count: int = 0
     key: str = ""
     cause: str = ""

@@ -58,6 +58,7 @@ from tallystick.runs.pause import PauseGrants, PauseLeases
 from tallystick.runs.questions import Question, schema_of
 from tallystick.runs.replay import Replay
 from tallystick.runs.retries.failed_calls import to_try_again
+from tallystick.runs.retries.handled_failures import read_later_calls
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
@@ -229,7 +230,9 @@ class Runs:
                 if child is not None:  # First, or a kill in between would let the child try again.
                     await child.ended(error)
                 with suppress(TallystickError):  # The next execution then raises the failure once more, and forgets it.
-                    await replay.notes.forget(await to_try_again(scope, error))
+                    if scope.failures.has_replayed:
+                        await read_later_calls(scope)
+                    await replay.notes.forget(to_try_again(scope, error))
                 await _store_error(self._agent, name, error)
                 raise
             replay.warn_if_past_cancel(scope)

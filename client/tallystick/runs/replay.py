@@ -53,10 +53,12 @@ from tallystick.runs.identity import (
     ASK,
     CHILD,
     EDIT_CONTEXT,
+    EVENT_WAITS,
     LIMIT,
     NAMED_STEP,
     ONCE,
     READS,
+    SLEEP,
     call_name,
     call_parts,
     stored_label,
@@ -86,6 +88,7 @@ from tallystick.runs.retries.failed_calls import (
     warn_before_attempt,
 )
 from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel, replaces_cancel
+from tallystick.runs.retries.handled_failures import read_later_calls
 from tallystick.runs.retry import RetryPolicy, mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
@@ -164,7 +167,7 @@ class Replay:
         before_cancel: checks each call in the replay of a cancelled run, and returns whether to look it up again.
         retries: how often a workflow's run has been retried.
         is_replay: an earlier execution has stored a call or a note.
-        has_made_call: this execution has begun a call that had no stored outcome.
+        made_labels: those of the calls that this execution has begun, since they had no stored outcome.
         permits: None until the code uses a limit.
         has_blocks: an earlier execution has entered a block of `Agent.limit`.
         has_races: the code has called `Agent.first`.
@@ -196,7 +199,8 @@ class Replay:
         self.added_effects: Final = AddedEffects(self)
         self.swappable: Final = SwappableCalls()
         self.retries = 0
-        self.is_replay = self.has_made_call = False
+        self.is_replay = False
+        self.made_labels: Final[set[str]] = set()
         self._after_errors: WeakKeyDictionary[Scope, AfterError] = WeakKeyDictionary()
         self.cause: Final = Origin(run_module=module, run_classes=classes).cause
         self.asked_in: Final[dict[str, list[Note]]] = {}
@@ -295,7 +299,7 @@ class Replay:
                 count_call(1)
                 if is_known_by_order(call) and not scope.asked_done:  # `done()` sets the calls of its items apart.
                     self.swappable.check_replayed(call)
-            scope.failures.call_begins(call.label, call.caller.handling)
+            call.number = scope.failures.call_begins(call.label, call.caller.handling)
             self.warn_if_past_cancel(scope)
             if self.has_races:
                 call.contestants, call.all_contestants = contestants_in(scope), contestants_around(scope)
@@ -311,6 +315,8 @@ class Replay:
                 await self._look_up(call)
                 if call.given and call.has_outcome:  # A later read would let other results overtake this one.
                     await self.divergence.mix_ups.with_arguments(call)
+                if call.failure and call.failure.seq and scope.inside:  # The end of a graph's node can't wait for this.
+                    await read_later_calls(scope)
                 if call.owner:
                     await self.divergence.mix_ups.check_owner(call)
                 if self.divergence.mix_ups.minds_classes(call):
@@ -325,8 +331,8 @@ class Replay:
                     await self._look_up(call)
                 await control.admit(call)
             await self.after_error(scope).call_begins(call)
-            for around in scope.chain if call.does_work else ():
-                around.failures.count_work(1)
+            if call.does_work:
+                call.work_numbers = tuple(around.failures.count_work() for around in scope.chain)
             may_repeat = (call.effect or call.once_per is not None) and (
                 self.is_replay or self.stored.by_name or self.stored.lasting
             )
@@ -358,7 +364,8 @@ class Replay:
             if not call.has_outcome:
                 if self.permits:
                     await self.permits.take_for_blocks(call)
-                call.began, self.has_made_call = scope.order.now(), True
+                call.began = scope.order.now()
+                self.made_labels.add(stored_label(call.label))
                 return
             if call.failure is not None and not call.contestants and not call.is_question:
                 scope.failures.on_their_way[call.failure.name] = call.failure
@@ -449,6 +456,8 @@ class Replay:
             self.replaced_steps.call_ends(call, has_failed=error is not None)
         for scope in caller.scope.chain if self.is_effect(call) else ():
             scope.failures.effect_ends(call, error)
+        if error is None and call.label in EVENT_WAITS and call.label != SLEEP:
+            caller.scope.failures.count_work()  # What others have done meanwhile may have replaced a failed call.
         self.after_error(caller.scope).call_ends(call, error)
         if self.control:
             self.control.call_ends(call, error)
@@ -677,14 +686,14 @@ class Replay:
                 mark_final(error)  # Another attempt would begin the work that was cancelled.
             if call.is_limited and self.permits:
                 await self.permits.wait_for_threads()
-            call.to_forget = await to_try_again(inner, error)
+            call.to_forget = to_try_again(inner, error)
             call.cleanups |= inner.failures.cleanups(error)
             if not call.label.startswith("graph."):  # A graph continues from its checkpoint, and not from its top.
                 self.after_error(inner).note_calls(call.to_forget)
             raise
         except asyncio.CancelledError as error:
             if not (self.control or call.has_lost) and is_own_cancel(error, cancels):
-                call.has_raised_cancel, call.to_forget = True, await to_try_again(inner, error)
+                call.has_raised_cancel, call.to_forget = True, to_try_again(inner, error)
             elif not call.label.startswith("graph."):
                 forget_after_cancel(inner)
             raise

@@ -83,6 +83,7 @@ class Scope:
         context: the context variables as they were when its step began, if the program uses an agent framework.
         asked: the digests of the names of the calls that were made in it, at any depth.
         unasked: by label, the stored calls that it may yet ask for.
+        later_calls: those that it hadn't asked for when `handled_failures.py` looked; None until then.
         stand_ins: by the name of a stored call, a function that makes the new call which was taken for it.
         after_done: the callers of its step and of those around it that had asked `done()`, the outermost first.
         has_state: the step, or one around it, has the agent's state as a parameter.
@@ -123,6 +124,7 @@ class Scope:
         self.context: Final = framework_context() if inside else None
         self.asked: Final[set[str]] = set()
         self.unasked: Final[dict[str, list[StoredCall]]] = {}
+        self.later_calls: list[StoredCall] | None = None
         self.stand_ins: Final[dict[str, Callable[[], Awaitable[None]]]] = {}
         self.after_done: tuple[Caller, ...] = caller.scope.after_done + (caller,) * bool(caller.asked) if caller else ()
         self.has_state: Final = has_state

@@ -93,7 +93,7 @@ class CurrentRun:
         if (execution := execution_of(scope)) and execution.restore.concerns_run and not scope.run.has_ended:
             scope.run.loop.call_soon_threadsafe(execution.restore.key_is_taken, scope.inside)
         scope.has_read_key = True
-        scope.failures.count_work(1)  # In an `except` block, the key may be that of a fallback.
+        scope.failures.count_work()  # In an `except` block, the key may be that of a fallback.
         return hashlib.sha256(
             "\n".join([scope.run.effect_seed, *scope.run.agent[:2], scope.identity]).encode()
         ).hexdigest()[:_KEY_CHARS]

@@ -192,11 +192,12 @@ class RunHandle(Generic[ResultT]):
         again when the retry leaves that block. If setup and cleanup must both happen again, start a new run.
         If a deploy has changed that call's arguments, even a strict run can repeat it, unless it has `identified_by`.
 
-        If the error came from a call in `except` or `finally`, and that block has finished a step or begun an effect,
-        the retry continues in that block. It may be a fallback, so the call that had led to it isn't made again. A
-        strict run does the same if the block's own code raises a new error. If that error only reports the first one,
-        write `raise ... from error`, so that the retry repeats the failed call. An error also stays if a replay has
-        failed before the calls with which the run had already handled it, as may happen after a bad deploy.
+        If the error came from a call in `except` or `finally`, and that block has finished a step, begun an effect or
+        got an answer or a message, the retry continues in that block. It may be a fallback, so neither the call that
+        had led to it nor those that had failed beside that call are made again. A strict run does the same if the
+        block's own code raises a new error. If that error only reports the first one, write `raise ... from error`, so
+        that the retry repeats the failed call. An error also stays if a replay has failed before the calls that had
+        followed it, as may happen after a bad deploy.
 
         If the run has read its state, a context or a run's status after the error, the retry reads that again. It keeps
         such a read, and warns, if a call outside `except` and `finally` has followed it.

@@ -10,8 +10,9 @@ from tallystick._model.json import JSON
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import RESULT
 from tallystick.runs.notes import FAILURE, Note
-from tallystick.runs.retries.failed_calls import FALLBACK_WARNING, fallback_among, handled_before
+from tallystick.runs.retries.failed_calls import FALLBACK_WARNING, fallback_among
 from tallystick.runs.retries.failures import EFFECT_AFTER, STEP_AFTER, Failure
+from tallystick.runs.retries.handled_failures import handled_before, read_later_calls
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Scope
 from tallystick.workflows.failed_children import FailedChildren
@@ -46,7 +47,9 @@ class Retry:
             self._replay.divergence.note_fallbacks(self._replay.retries, fallbacks)
         if not isinstance(error, GiveUp):
             repeated = failures.that_ended(as_raised, is_strict=self._replay.divergence.is_strict)
-            handled = await handled_before(self._scope, error, repeated)
+            if failures.has_replayed:
+                await read_later_calls(self._scope)
+            handled = handled_before(self._scope, error, repeated)
             repeated = [each for each in repeated if each not in handled]
             replaced = failures.replaced(error, by_own_errors=True) | handled
             self._warn_of_failure(may_repeat_call=not replaced.isdisjoint(repeated))
@@ -105,7 +108,7 @@ class Retry:
                 "that had led there, so start a new run if that work has replaced the call. If the block only reports "
                 "the error, raise the new one with `from`"
             )
-        if self._replay.retries and not self._replay.has_made_call:
+        if self._replay.retries and not self._replay.made_labels:
             logger.warning(
                 "the retry of run %s has made no call again, since its error doesn't come from a failed call. If your "
                 "code replaces a call's error, raise the new one `from` it. Otherwise, change the code or start a new "

@@ -9,13 +9,15 @@ from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
+from langgraph.types import interrupt
 
 import tallystick
 from tallystick.integrations.langgraph import graph_tools, run_graph
 from tests.integrations.changed_checks import after_kill_in_tool
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.langgraph.forks import run_program
-from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.loop_checks import PROGRAM, execute, replayed
+from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
 
@@ -190,3 +192,45 @@ def test_a_verdict_on_an_earlier_reply_is_not_used_silently(is_strict):
     has_finished, warnings = simulate(scenario)
     assert bool(has_finished) is not is_strict
     assert ["another input than before" in each for each in warnings] == [True]
+
+
+def test_a_node_keeps_an_error_whose_fallback_a_bad_deploy_has_not_reached():
+    made, deploys = [], []
+
+    @tallystick.step(attempts=1)
+    async def card(*, effect_key):
+        made.append("card")
+        if len(made) == 1:
+            raise ConnectionError
+
+    @tallystick.step
+    async def debit(*, effect_key):
+        made.append("debit")
+
+    async def pay(_state):
+        try:
+            await card()
+        except ConnectionError:
+            if deploys:
+                raise KeyError from None
+            await debit()
+        interrupt("Is the customer content?")
+
+    async def body(agent):
+        await run_graph(agent, graph_of(pay), HI)
+
+    async def scenario(cluster, client):
+        async with client.worker(replayed):
+            await has_status(run := await client.agent("ann").start(replayed), "waiting")
+            await cluster.sleep(30)
+            deploys.append("bad")
+            (question,) = [each async for each in client.questions()]
+            await client.answer(question, "yes")
+            await has_status(run, "failed")
+            deploys.clear()
+            await run.retry()
+            await run.result(timeout_s=600)
+
+    PROGRAM["body"] = body
+    simulate(scenario)
+    assert made == ["card", "debit"]

@@ -1,11 +1,13 @@
-"""A replay that fails before a stored fallback must not make the run forget the error that has led to it."""
+"""A failed call must not be made again beside its fallback, whatever has ended the run or changed its code since."""
 
+import asyncio
 from contextlib import suppress
 
 import pytest
 
 import tallystick
 from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 
@@ -88,15 +90,8 @@ async def pays(agent, way):
     await agent.receive()
 
 
-CASES = [
-    *((way, "own") for way in ("effect", "once", "no key", "child", "failed child", "after the block")),
-    ("effect", "wrapped"),
-    ("effect", "unhandled"),
-]
-
-
-@pytest.mark.parametrize("strict", [False, True])
-@pytest.mark.parametrize(("way", "kind"), CASES)
+@pytest.mark.parametrize(("kind", "strict"), [("own", False), ("own", True), ("wrapped", False), ("unhandled", True)])
+@pytest.mark.parametrize("way", ["effect", "once", "no key", "child", "failed child", "after the block"])
 @simulated()
 async def test_a_retry_after_a_rollback_keeps_the_fallback(cluster, client, way, kind, strict):
     async with client.worker(pays, debits, charges, strict=strict):
@@ -128,3 +123,124 @@ async def test_a_continued_run_and_a_step_keep_the_fallback_too(cluster, client,
         with suppress(TimeoutError, KeyError, ConnectionError):
             await agent.run(plain)
     assert happened == ["refused", "debit"]
+
+
+@tallystick.step(attempts=1)
+async def express(parcel, after_s=0):
+    await asyncio.sleep(after_s)
+    if "mended" not in deployed:
+        raise ConnectionError
+    happened.append(f"express {parcel}")
+
+
+@tallystick.step(attempts=1)
+async def notify():
+    await asyncio.sleep(1)
+    if "mended" not in deployed:
+        raise OSError
+
+
+async def retried(client, workflow, *args, times=1):
+    async with client.worker(workflow):
+        run = await client.agent("a").start(workflow, *args)
+        for _ in range(times):
+            await has_status(run, "failed")
+            deployed["mended"] = True
+            await run.retry()
+        await run.result(timeout_s=60)
+    return happened
+
+
+@tallystick.workflow
+async def ships_together(agent, pause_s, is_in_block):
+    try:
+        if pause_s is None:
+            async with asyncio.TaskGroup() as group:
+                for parcel in range(3):
+                    group.create_task(express(parcel))
+        else:
+            await asyncio.gather(*(express(parcel, parcel * pause_s) for parcel in range(3)))
+    except* ConnectionError:
+        await debit_without_key()
+        if is_in_block:
+            await notify()
+    await notify()
+
+
+@pytest.mark.parametrize("is_in_block", [False, True])
+@pytest.mark.parametrize("pause_s", [None, 0, 0.3])
+@simulated()
+async def test_a_fallback_replaces_all_calls_that_have_failed_together(cluster, client, pause_s, is_in_block):
+    assert await retried(client, ships_together, pause_s, is_in_block) == ["debit"]
+
+
+@tallystick.workflow
+async def waits_for_cash(agent):
+    try:
+        await card()
+    except ConnectionError:
+        await agent.receive()
+        await notify()
+
+
+@simulated()
+async def test_a_message_counts_as_a_fallback(cluster, client):
+    await client.agent("a").send("paid in cash")
+    assert await retried(client, waits_for_cash) == ["refused"]
+
+
+@tallystick.step
+async def release(parcel, *, effect_key):
+    await asyncio.sleep(1)
+
+
+@tallystick.workflow
+async def ships_each(agent):
+    async def ship(parcel):
+        try:
+            await express(parcel, parcel / 10)
+        except ConnectionError:
+            await asyncio.sleep(0.3)
+            await release(parcel)
+            raise
+
+    await asyncio.gather(ship(0), ship(1))
+
+
+@simulated()
+async def test_the_cleanup_of_a_parallel_task_does_not_keep_an_error_for_good(cluster, client):
+    assert sorted(await retried(client, ships_each, times=2)) == ["express 0", "express 1"]
+
+
+@tallystick.step(attempts=1)
+async def think(prompt):
+    if prompt == "old":
+        raise ConnectionError
+
+
+@tallystick.workflow(strict=True)
+async def decides(agent):
+    try:
+        await think(deployed.get("prompt", "old"))
+        await card()
+    except ConnectionError:
+        await debit()
+    await agent.receive()
+
+
+@pytest.mark.parametrize("decision", ["repeat", "rollback"])
+@simulated()
+async def test_a_strict_run_is_held_if_a_changed_step_no_longer_leads_to_its_fallback(cluster, client, decision):
+    happened.append("refused")
+    async with client.worker(decides):
+        await has_status(run := await client.agent("a").start(decides), "waiting")
+        await cluster.sleep(30)
+        deployed["prompt"] = "new"
+        await client.agent("a").send("thanks")
+        assert "in place of an error that the run had handled" in (await is_held(run)).detail
+        if decision == "repeat":
+            await run.resolve("repeat")
+        else:
+            deployed.clear()
+        await run.result(timeout_s=600)
+    assert happened[1:] == (["debit", "card"] if decision == "repeat" else ["debit"])

@@ -256,7 +256,7 @@ class LoopInput:
         if (taken := turns.changed.get(self._prompt)) and not (turn and await self._prompt_of(turn) == self._prompt):
             # The code has got that turn already, so it is the next execution that applies the decision.
             notes.replace(BEGUN, _taken_key(taken), {})
-            if self._replay.has_made_call:
+            if self._replay.made_labels:
                 notes.warn(
                     f"a replay has given a stored turn of agent {self._name!r} the prompt of another with the same "
                     "key. If that turn was unfinished, its last replies are to the wrong prompt"

@@ -614,7 +614,7 @@ class GraphTasks(BaseCallbackHandler):
                 self.permits.end(run_id, waits_for_jobs=may_continue or part.label != "model")
             self._timeouts.end(part, is_cancel=is_cancel)
             if (part.is_function or part.label.startswith("tool/")) and (error is None or scope.has_read_key):
-                part.outer.failures.count_work(1)  # It may be the fallback for a call that has failed.
+                part.outer.failures.count_work()  # It may be the fallback for a call that has failed.
             if error is not None and not suspension.over.done():
                 prepare_next_attempt(part, error)
                 if is_kept and isinstance(error, Exception):

@@ -309,7 +309,7 @@ class Divergence:
         """Warn if the run's function has ended without asking for a stored effect, whatever change has caused it."""
         unasked = await self.candidates.unasked(scope)
         # A workflow replays the errors that no retry has forgotten, so their handlers' effects may be fallbacks.
-        is_fallback = self._fallback_test(scope.run.replay.retries) if scope.run.workflow and not is_cancelled else None
+        is_fallback = self.fallback_test(scope.run.replay.retries) if scope.run.workflow and not is_cancelled else None
         effects = await self.candidates.unasked_effects(
             unasked, scope, with_unmarked=is_cancelled, is_fallback=is_fallback
         )
@@ -338,7 +338,7 @@ class Divergence:
         """For a run that fails after a cleanup, record the effects in its handlers that were no part of that."""
         self._notes.replace(BEGUN, _fallbacks_key(retries), {"fallbacks": [digest_of(each) for each in names]})
 
-    def _fallback_test(self, retries: int) -> Callable[[StoredCall], bool]:
+    def fallback_test(self, retries: int) -> Callable[[StoredCall], bool]:
         """Return a function that says whether an effect in a handler is known to be no cleanup before a retry."""
         cleanups = filter(None, (self._notes.get(BEGUN, _retry_key(each + 1)) for each in range(retries)))
         cleanup_seq = max((each.seq or math.inf for each in cleanups), default=0)

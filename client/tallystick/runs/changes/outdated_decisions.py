@@ -23,7 +23,7 @@ from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.changes.lost_questions import SkippedQuestions
 from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement
 from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, RESULT, RESULTS, WAIT_FOR, function_in, stored_label
-from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, REPLACED, WAIT
+from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, REPLACED, WAIT, Note
 from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
@@ -68,6 +68,8 @@ class OutdatedDecisions:
         """The steps, tools and nodes that may use their keys for new results, after a decision or a warning."""
         self._without_effects: set[str] = set()
         """The passed steps that have no open effect inside them, so that a long loop doesn't repeat that search."""
+        self._without_fallbacks: set[Note] = set()
+        """The same for the passed failures that no open effect has followed."""
         self._checked: dict[tuple[str, bool], tuple[int, ...]] = {}
         self._skips_nothing: set[tuple[str, int]] = set()
         """Both say in which states a kind of effect has passed a check, so a long loop doesn't repeat the search."""
@@ -144,7 +146,31 @@ class OutdatedDecisions:
         if self._has_changes(root) and self._checked.get(_kind_of(call)) != self._state(root):
             await self._check_after_changes(call, root)
         if not (call.is_kept or divergence.has_noted(call)):
+            await self._check_fallbacks(call, root)
             await self._replay.added_effects.effect_begins(call)
+
+    async def _check_fallbacks(self, call: Call, root: Scope) -> None:
+        """Stop a new effect if a changed step has succeeded where the stored one had failed and led to a fallback."""
+
+        async def fallbacks() -> list[StoredCall]:
+            failure = self._steps.replaced_failure(root)
+            if failure is None or failure in self._without_fallbacks or self._replay.before_cancel:
+                return []
+            candidates = self._replay.divergence.candidates
+            later = [each for each in await candidates.unasked(root) if each.seq > failure.seq]
+            later = [each for each in later if not self._notes.follows_retried_failure(each.seq)]
+            is_fallback = self._replay.divergence.fallback_test(self._replay.retries)
+            effects = await candidates.unasked_effects(later, root, with_unmarked=True, is_fallback=is_fallback)
+            if not (effects := self._not_accepted(effects)):
+                self._without_fallbacks.add(failure)
+            return effects
+
+        if effects := await self._after_other_tasks(fallbacks):
+            problem = (
+                f"a changed step has returned a result in place of an error that the run had handled, and it now calls "
+                f"{call.label} {_passing(effects[0])}"
+            )
+            await self._stop(call, effects[0], problem, [each.id for each in effects])
 
     async def check_target(self, call: Call) -> None:
         """Before a new call of `ACTS_ON_OTHERS`, hold the run or warn if it rests on a step that has changed."""

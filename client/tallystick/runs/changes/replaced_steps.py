@@ -19,8 +19,9 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.changes.candidates import is_of_program
+from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import ASK, function_in, stored_label
-from tallystick.runs.notes import FAILURE, KEPT, REPLACED
+from tallystick.runs.notes import FAILURE, KEPT, REPLACED, Note
 from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
@@ -88,12 +89,14 @@ class _Results:
     Attributes:
         suspects: those that came while an older stored call of their function may have been unasked.
         new_suspects: for each of their labels, how many of those this execution has made.
+        newest: for each label, the seq of the last result.
         tasks: a number for each task or thread that has got a result.
     """
 
     every: list[_Result] = field(default_factory=list)
     suspects: list[_Result] = field(default_factory=list)
     new_suspects: Counter[str] = field(default_factory=Counter)
+    newest: dict[str, float] = field(default_factory=dict)
     tasks: WeakKeyDictionary[object, int] = field(default_factory=WeakKeyDictionary)
 
 
@@ -109,6 +112,8 @@ class ReplacedSteps:
     def call_ends(self, call: Call, *, has_failed: bool) -> None:
         """Record that the code gets the result of a call, or its stored error."""
         scope, label = call.caller.scope, call.label
+        if has_failed:
+            self._unraised.pop(call.key, None)
         if not call.step or call.effect or not (self._replay.control and is_of_program(scope, label)):
             return
         results, stored = self._results(scope), self._stored.get(call.name)
@@ -117,11 +122,26 @@ class ReplacedSteps:
         result = _Result(label, call.name, call.outcome_seq or math.inf, epoch, _is_parallel(scope), task, has_failed)
         if not has_failed:
             results.every.append(result)
+            results.newest[label] = result.seq
         oldest = self._stored.oldest_unasked(scope.chain[0], label)
         has_room = call.outcome_seq or results.new_suspects[label] < len(self._stored.with_label(label))
         if oldest and result.follows(oldest) and has_room:
             results.new_suspects[label] += not call.outcome_seq
             results.suspects.append(result)
+
+    @cached_property
+    def _unraised(self) -> dict[str, Note]:
+        """By their keys, the stored failures of the workflow's own calls that its code hasn't got in this replay."""
+        stored = (note for note in self._notes.of_kind(FAILURE) if note.seq)
+        return {note.key: note for note in stored if not Origin.of(note.value["origin"]).outer}
+
+    def replaced_failure(self, root: Scope) -> Note | None:
+        """Return the first of those whose step has returned a result in a later execution."""
+        if not self._unraised:
+            return None
+        newest = self._results(root).newest
+        passed = (note for note in self._unraised.values() if newest.get(note.value.get("step", ""), 0) > note.seq)
+        return min(passed, key=lambda note: note.seq, default=None)
 
     def add_turn(self, old: StoredCall, name: str) -> None:
         """Record that `repeat` has replaced a turn of a framework's agent. Both are known by their first calls."""

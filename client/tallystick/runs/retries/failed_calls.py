@@ -16,6 +16,7 @@ from tallystick.runs.call import Call
 from tallystick.runs.identity import CHILD, function_in
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, Note
 from tallystick.runs.retries.failures import EFFECT_AFTER, FALLBACK_IN, STEP_AFTER, Failure, only_wraps
+from tallystick.runs.retries.handled_failures import handled_before
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import EFFECTS
@@ -80,12 +81,14 @@ def _record(call: Call, error: BaseException, failure: Note) -> None:
         scope.open_questions[call.digest, call.caller.made_for] = call.count
     mark_final(error)
     may_have_happened = replay.is_effect(call) or call.label.startswith(CHILD)
-    if call.does_work and (call.has_given_up or not may_have_happened):
-        for each in scope.chain:
-            each.failures.count_work(-1)
+    if call.has_given_up or not may_have_happened:
+        for each, number in zip(scope.chain, call.work_numbers, strict=False):
+            each.failures.take_back_work(number)
     scope.failures.on_their_way.pop(failure.name, None)
     wait = replay.notes.get(WAIT, call.key)
-    scope.failures.add(error, [failure, *call.to_forget, *([] if wait is None else [wait])], is_waiting=is_waiting)
+    scope.failures.add(
+        error, [failure, *call.to_forget, *([] if wait is None else [wait])], is_waiting=is_waiting, call=call
+    )
 
 
 def record_end(scope: Scope, error: BaseException) -> None:
@@ -95,11 +98,11 @@ def record_end(scope: Scope, error: BaseException) -> None:
         pitfalls.cleaned_up_while_waiting(cleanup)
 
 
-async def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
+def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
     """Return the notes to forget after an error has ended a plain run or an attempt. `failures.py` says which."""
     record_end(scope, error)
     forgotten = scope.failures.forgotten_by(error, is_strict=scope.run.replay.divergence.is_strict)
-    handled = await handled_before(scope, error, forgotten)
+    handled = handled_before(scope, error, forgotten)
     forgotten = [each for each in forgotten if each not in handled]
     if scope.failures.is_of_calls(error):
         mark_final(error)  # It may be a copy of the one that was marked.
@@ -118,30 +121,6 @@ async def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
     return notes
 
 
-async def handled_before(scope: Scope, error: BaseException, failures: Iterable[Failure]) -> set[Failure]:
-    """Return the failures after which an earlier execution has made a call that this replay has ended too early for.
-
-    That call may be a fallback, and a bad deploy or a part of the error that wasn't stored can end a replay before it.
-    """
-    if not (replayed := [each for each in failures if each.notes[0].seq]):
-        return set()
-    replay = scope.run.replay
-    unasked = await replay.divergence.candidates.unasked(scope)
-    unasked = [each for each in unasked if not scope.inside or scope.id in each.origin.outer_ids]
-    if is_passed_on := scope.failures.is_of_calls(error) or only_wraps(error):
-        unasked = [each for each in unasked if each.origin.in_handler]  # Any other may be that of a parallel task.
-    if (last := max(unasked, key=lambda each: each.seq, default=None)) is None:
-        return set()
-    handled = {each for each in replayed if each.notes[0].seq < last.seq}
-    if handled and is_passed_on:
-        replay.notes.warn(
-            f"a replay has ended with an error that the run had handled before, by calling {last.label}. That may have "
-            "been a fallback, so the failed call isn't tried again. Restore the code that handles the error, or start "
-            "a new run"
-        )
-    return handled
-
-
 def _warn_of_undo(scope: Scope, error: Exception) -> None:
     if cleanup := scope.failures.cleanups(error).get(EFFECT_AFTER):
         pitfalls.warn_once(
@@ -154,7 +133,9 @@ def _warn_of_undo(scope: Scope, error: Exception) -> None:
 def forget_behind_result(scope: Scope) -> None:
     """Let a retry repeat the failed calls of a tool whose error a framework has turned into a result."""
     notes, failures = scope.run.replay.notes, scope.failures
-    forgotten = failures.forgotten_by(Exception())  # Any error of the tool's own code has this effect.
+    forgotten = failures.forgotten_by(error := Exception())  # Any error of the tool's own code has this effect.
+    handled = handled_before(scope, error, forgotten)
+    forgotten = [each for each in forgotten if each not in handled]
     failed = [note for failure in forgotten for note in failure.notes]
     has_fallback = fallback_among(failed) or any(map(failures.has_work_after, forgotten))
     if has_fallback and not notes.get(BEGUN, key := _fallback_key(scope)):

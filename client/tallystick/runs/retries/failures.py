@@ -7,7 +7,7 @@
 
 The same holds for an attempt at a step that calls steps. But a fallback must not happen beside the call that it has
 replaced, so a failure stays if its handler has done work, and a later error has come from there or from further on.
-It also stays if a replay ends before it has come to that work; `failed_calls.handled_before` finds those failures.
+So does the failure of a call that was running beside the replaced one. See also `handled_failures.py`.
 An attempt that is cancelled, as by a failed sibling, forgets the failures that no call followed.
 """
 
@@ -52,7 +52,9 @@ class Failure:
         notes: those that remember it.
         is_waiting: it is the timeout of a question.
         calls_before: the number of calls that the scope had begun by then.
-        work_before: the number of calls that had done work by then, or may have.
+        call_number: the place of its own call among those.
+        work_begun: how many pieces of work had begun by then.
+        last_work: the number of the newest of those that hadn't failed without an effect.
         number: how many failures came before it.
     """
 
@@ -60,7 +62,9 @@ class Failure:
     notes: list[Note]
     is_waiting: bool
     calls_before: int
-    work_before: int
+    call_number: int
+    work_begun: int
+    last_work: int
     number: int
 
     def is_raised_as(self, error: BaseException | None) -> bool:
@@ -91,7 +95,9 @@ class Failures:
         """Those whose handlers have made an effect."""
         self._failed_effects: dict[Failure, str] = {}
         """For a failure, an effect in its handler that has failed too, but may have happened."""
-        self._calls = self._work = self._passed = 0
+        self._calls = self._work_begun = self._passed = 0
+        self._work: dict[int, None] = {}
+        """The numbers of the pieces of work that have happened, or may have."""
         self._last_calls: _ByError = {}
         """The number and name of the last call that was made while each exception, or none, was being handled."""
         self._last_effects: _ByError = {}
@@ -106,15 +112,31 @@ class Failures:
         """Return the error that the code is handling, unless it only sees that error because its caller does."""
         return None if handling is self._around else handling
 
-    def call_begins(self, label: str, handling: BaseException | None) -> None:
-        """Record that the code makes a call."""
+    def call_begins(self, label: str, handling: BaseException | None) -> int:
+        """Record that the code makes a call, and return its number."""
         handling = self.own(handling)
         self._calls += 1
         self._last_calls[id(handling)] = (handling, self._calls, label)
+        return self._calls
 
-    def count_work(self, change: int) -> None:
-        """Record that a step, a child or a write begins (1), or has failed without an effect (-1)."""
-        self._work += change
+    def count_work(self) -> int:
+        """Record that a step, a child or a write begins, or that a wait has got a reply. Return its number."""
+        self._work_begun += 1
+        self._work[self._work_begun] = None
+        return self._work_begun
+
+    def take_back_work(self, number: int) -> None:
+        """Record that a piece of work has failed without an effect."""
+        self._work.pop(number, None)
+
+    @property
+    def _last_work(self) -> int:
+        return next(reversed(self._work), 0)
+
+    @property
+    def has_replayed(self) -> bool:
+        """Whether the code has got a failure that an earlier execution has stored."""
+        return any(each.notes[0].seq for each in self._raised)
 
     def effect_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that an effect has ended, in this scope or in one of its steps."""
@@ -141,7 +163,7 @@ class Failures:
 
     def has_work_after(self, failure: Failure) -> bool:
         """Return whether a step, a child or a write has followed a failure, with or without a key."""
-        return failure.work_before < self._work
+        return failure.work_begun < self._last_work
 
     def step_runs(self, call: Call) -> None:
         """Record that a step of the program, a child or a write begins, or gets its stored outcome."""
@@ -182,9 +204,10 @@ class Failures:
         chain = {id(each) for each in self.chain(error)}
         return [name for handled, name in self._in_handlers if id(handled) not in chain]
 
-    def add(self, error: BaseException, notes: list[Note], *, is_waiting: bool) -> None:
+    def add(self, error: BaseException, notes: list[Note], *, is_waiting: bool, call: Call | None = None) -> None:
         """Record the failure of a call."""
-        self._raised.append(failure := Failure(error, notes, is_waiting, self._calls, self._work, len(self._raised)))
+        calls, work = (self._calls, call.number if call else self._calls), (self._work_begun, self._last_work)
+        self._raised.append(failure := Failure(error, notes, is_waiting, *calls, *work, len(self._raised)))
         self._by_error.setdefault(id(error), []).append(failure)
 
     def retry_together(self, unseen: BaseException, raised: BaseException) -> None:
@@ -219,11 +242,27 @@ class Failures:
         kept = self.replaced(error, by_own_errors=is_strict)
         if not self.is_of_calls(error):
             kept |= self._with_effects.difference(self._failures_in(error))
+            kept |= self._beside(kept, self._calls + 1).difference(self._failures_in(error))
             return [each for each in self._raised if each not in kept]
         chain, ending = {id(each) for each in self.chain(error)}, self._failures_in(error)
         # `gather` raises one of several failures. Nothing can depend on the others if no call has followed them.
         last = max((number for key, (_, number, _) in self._last_calls.items() if key not in chain), default=0)
-        return [each for each in self._raised if (each.calls_before >= last or each in ending) and each not in kept]
+        stay = kept | {each for each in self._raised if each.calls_before < last and each not in ending}
+        stay |= self._beside(stay, max((each.call_number for each in self._members_of(error)), default=0)) - ending
+        return [each for each in self._raised if each not in stay]
+
+    def _beside(self, handled: set[Failure], before_call: int) -> set[Failure]:
+        """Return the failures whose calls were running when one of these led to work, before the call with a number.
+
+        After the first error of `gather`, its other calls run on, although the fallback has replaced them too.
+        """
+        found, running_until = set[Failure](), 0
+        for each in self._raised:
+            if each.call_number <= running_until:
+                found.add(each)
+            if each in handled and each.calls_before < before_call and self.has_work_after(each):
+                running_until = max(running_until, each.calls_before)
+        return found
 
     def without_later_call(self) -> list[Failure]:
         """Return the failures that no call has followed, so that nothing stored depends on them."""
@@ -247,13 +286,13 @@ class Failures:
             # `except*` and a `TaskGroup` raise a group while they handle its members.
             members = self._members_of(each)
             if members:
-                work = max(failure.work_before for failure in members)
+                work = max(failure.last_work for failure in members)
             elif by_own_errors and isinstance(each, Exception) and not only_wraps(each):
-                work = self._work
+                work = self._last_work
             else:
                 continue
             earlier = self._failures_in(each.__context__) - members if each.__context__ else set()
-            found.update(first for first in earlier if first.work_before < work)
+            found.update(first for first in earlier if first.work_begun < work)
         return found
 
     def _failures_in(self, error: BaseException) -> set[Failure]:
