@@ -78,6 +78,8 @@ async def pay(agent, way):
                 await debit_without_key()
             case "child":
                 await child(agent, debits)
+            case "answer":
+                await agent.ask("Has the customer paid cash?", id="cash")
             case "effect" | "failed child":
                 await debit()
     if way == "after the block":
@@ -105,6 +107,21 @@ async def test_a_retry_after_a_rollback_keeps_the_fallback(cluster, client, way,
         await run.retry()
         await run.result(timeout_s=60)
     assert happened == ["refused", "debit"]
+
+
+@simulated()
+async def test_a_retry_after_a_rollback_keeps_the_answer_that_has_replaced_a_call(cluster, client):
+    async with client.worker(pays):
+        await has_status(run := await client.agent("a").start(pays, "answer"), "waiting")
+        await client.answer("cash", value=True)
+        await cluster.sleep(30)
+        deployed["bug"] = "unhandled"
+        await client.agent("a").send("thanks")
+        await has_status(run, "failed")
+        deployed.clear()
+        await run.retry()
+        await run.result(timeout_s=60)
+    assert happened == ["refused"]
 
 
 @pytest.mark.parametrize("kind", ["own", "wrapped", "unhandled"])

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from tallystick.runs.identity import ASK
 from tallystick.runs.retries.failures import Failure, only_wraps
 from tallystick.runs.scope import Scope
 
@@ -15,7 +16,8 @@ from tallystick.runs.scope import Scope
 async def read_later_calls(scope: Scope) -> None:
     """Prepare for `handled_before`. Call this after the code of a scope has come to a stored failure."""
     if scope.later_calls is None:
-        unasked = await scope.run.replay.divergence.candidates.unasked(scope)
+        replay = scope.run.replay
+        unasked = [*await replay.divergence.candidates.unasked(scope), *await replay.stored.unasked(scope, ASK)]
         scope.later_calls = [each for each in unasked if not scope.inside or scope.id in each.origin.outer_ids]
 
 
