@@ -249,7 +249,7 @@ async def test_what_arrives_changed_is_logged_on_every_route(cluster, client, ca
         return value
 
     async def take(agent, direct=None, named=None):
-        await keep()
+        happened.append(await keep())
         await agent.receive(as_type=given()[0])
         await agent.ask("Which?", as_type=given()[0])
 
@@ -264,7 +264,11 @@ async def test_what_arrives_changed_is_logged_on_every_route(cluster, client, ca
         await answer_first(client, value)
         await run.result()
     routes = ["result", "'state'", "'direct'", "'named'", "a message", "an answer"]
-    assert [each for each in routes if f"{each} has a value of type" in caplog.text] == routes
+    logged = [each for each in routes if f"{each} has a value of type" in caplog.text]
+    if isinstance(value, Box):  # A result is stored with the fields of its subclasses.
+        assert (logged, repr(happened[-1])) == (routes[1:], repr(value))
+    else:
+        assert logged == routes
 
 
 def test_an_object_that_cannot_be_restored_still_meets_the_rules_of_its_annotation():
