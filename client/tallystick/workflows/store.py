@@ -305,8 +305,9 @@ class WorkflowStore:
         if cleanup:
             logger.warning(
                 "run %s of agent %s called %s after the error that ended it. If that undid earlier steps, a retry "
-                "still counts them as done, so start a new run instead, and end such a saga with GiveUp. If it was a "
-                "fallback, or belongs to a later item of a batch, the retry is right",
+                "still counts them as done, so start a new run instead, and end such a saga with GiveUp. The retry is "
+                "right if that call belongs to a later item of a batch, or to a fallback whose own error has ended "
+                "the run",
                 run_id,
                 agent,
                 cleanup,

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.harness import happened, has_status, note, simulated
 from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
@@ -261,3 +261,75 @@ async def test_a_strict_run_is_held_if_a_changed_step_no_longer_leads_to_its_fal
             deployed.clear()
         await run.result(timeout_s=600)
     assert happened[1:] == (["debit", "card"] if decision == "repeat" else ["debit"])
+
+
+@tallystick.workflow
+async def falls_back_in_a_task(agent):
+    async def fallback():
+        try:
+            await debit_without_key()
+            await notify()
+        except OSError as error:
+            raise LookupError from error
+
+    try:
+        await card()
+    except ConnectionError:
+        await asyncio.create_task(fallback())
+
+
+@simulated()
+async def test_a_retry_continues_in_a_fallback_that_wraps_its_error_in_another_task(cluster, client):
+    assert await retried(client, falls_back_in_a_task) == ["refused", "debit"]
+
+
+@tallystick.workflow
+async def reports_batch(agent):
+    try:
+        await asyncio.gather(*map(express, range(5)))
+    except ConnectionError as error:
+        await release("all")
+        raise LookupError from error
+
+
+@simulated()
+async def test_one_retry_repeats_all_parallel_calls_behind_a_wrapped_error(cluster, client):
+    assert len(await retried(client, reports_batch)) == 5
+
+
+@tallystick.workflow
+async def rents(agent):
+    try:
+        await express(1)
+        await debit()
+        raise LookupError
+    finally:
+        await note("cleaned up")
+
+
+@tallystick.step
+async def next_number():
+    return len(happened)
+
+
+@tallystick.workflow
+async def numbers_chunks(agent):
+    async def item(order):
+        await (express(order) if order == 0 else asyncio.sleep(1))
+        await note([order, await next_number()])
+
+    outcomes = []
+    for chunk in ([0, 1], [2, 3]):
+        outcomes += await asyncio.gather(*map(item, chunk), return_exceptions=True)
+    raise ExceptionGroup("failed", [each for each in outcomes if each] or [LookupError()])
+
+
+@pytest.mark.parametrize(("workflow", "warning"), [(rents, "still to be done"), (numbers_chunks, "mixed up its items")])
+@simulated()
+async def test_a_retry_warns_of_an_outcome_that_was_meant_for_other_work(cluster, client, workflow, warning):
+    async with client.worker(workflow):
+        await has_status(run := await client.agent("a").start(workflow), "failed")
+        deployed["mended"] = True
+        await run.retry()
+        await has_status(run, "failed")
+    assert warning in str((await run.info()).warnings)

@@ -119,7 +119,7 @@ class ReplacedSteps:
         results, stored = self._results(scope), self._stored.get(call.name)
         epoch = stored.epoch if stored and call.outcome_seq else math.inf
         task = results.tasks.setdefault(calling_task(), len(results.every))
-        result = _Result(label, call.name, call.outcome_seq or math.inf, epoch, _is_parallel(scope), task, has_failed)
+        result = _Result(label, call.name, call.outcome_seq or math.inf, epoch, is_parallel(scope), task, has_failed)
         if not has_failed:
             results.every.append(result)
             results.newest[label] = result.seq
@@ -308,7 +308,7 @@ class ReplacedSteps:
         return self._digests[name]
 
 
-def _is_parallel(scope: Scope) -> bool:
+def is_parallel(scope: Scope) -> bool:
     """Return whether the caller may be a task or a thread that the workflow's function has started."""
     if scope.inside:
         return False

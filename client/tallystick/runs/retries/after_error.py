@@ -18,13 +18,16 @@ from bisect import bisect
 from collections import ChainMap
 from collections.abc import Iterable
 from typing import Final, NamedTuple
+from weakref import WeakSet
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
 from tallystick.runs.changes.divergence import NOT_CALLED
+from tallystick.runs.changes.replaced_steps import is_parallel
 from tallystick.runs.identity import EDIT_CONTEXT, READS, SLEEP, call_digest, call_name, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
 from tallystick.runs.retries.skipped_work import SkippedWork, id_of, is_only_counted
+from tallystick.runs.threads import calling_task
 
 _NOW_WITHOUT_KEY: Final = call_digest("agent.now", "", "")
 """It is never made again, since a new time would change the arguments of every cleanup that takes it."""
@@ -33,6 +36,11 @@ _STALE: Final = (
     "a retried run has got the stored outcome of a call of {} that had followed its error, so that outcome is older "
     "than the work of the retry. Check what the run has done with it, and whether a cleanup is still to be done. "
     "Calls that mean different things need their own arguments or keys"
+)
+_MIXED_UP: Final = (
+    "a retried run may have mixed up its items: a parallel task has made up for a failed call, and has then got the "
+    "stored outcome of a call of {} that had followed the error. Check whether items have got each other's results or "
+    "have been done twice, and pass each item to its calls as an argument or as their key"
 )
 
 
@@ -61,6 +69,8 @@ class AfterError:
         self._clock = itertools.count(1)
         self._failed_at: dict[str, int] = {}
         self._seen: list[_Seen] = []
+        self._retrying: WeakSet[object] = WeakSet()
+        """The parallel tasks that have got a result of a retry."""
         self._newest_result_seq = self._newest_effect_seq = 0.0
         self._listings = [note for each in range(retries or 0) if (note := notes.get(AFTER_ERROR, self._key(each)))]
         self._outdated = {each: note.seq for note in reversed(self._listings) for each in note.value["outdated"]}
@@ -150,12 +160,24 @@ class AfterError:
             since = self._stale.get(call_id, math.inf) if is_value or not is_in_handler else math.inf
             if not is_in_handler and self._writes.get(call_id, math.inf) < self._newest_effect_seq:
                 since = 0  # Only an effect can have made that write necessary again.
+            elif is_in_handler and self._stale.get(call_id, math.inf) < self._newest_effect_seq:
+                since = 0  # The same goes for a cleanup.
+            elif not (is_in_handler or is_value) and self._is_of_other_task(call):
+                self._notes.warn(_MIXED_UP.format(call.label))
+                await self._notes.write()
         else:  # Older workers, plain runs and graphs note nothing.
             is_suspect = is_value or (call.count > 1 and not is_in_handler and is_only_counted(call))
             since = call.stored_seq if is_suspect else math.inf
         if since < self._newest_result_seq and (self._listings or self._notes.follows_retried_failure(call.stored_seq)):
             self._notes.warn(_STALE.format(call.label))
             await self._notes.write()
+
+    def _is_of_other_task(self, call: Call) -> bool:
+        """A parallel task that makes up for a failed call can't have made the equal calls that followed the error."""
+        if call.label == SLEEP or calling_task() not in self._retrying or not is_only_counted(call):
+            return False
+        has_equals = call.caller.scope.run.replay.origins.has_count(call.digest, 2)
+        return has_equals and self._notes.follows_retried_failure(call.stored_seq)
 
     def _had_other_arguments_after_error(self, call: Call) -> bool:
         has_changed = self._once_given.get(id_of(call.digest, call.count), call.once_given) != call.once_given
@@ -166,6 +188,8 @@ class AfterError:
         if error is None:
             seq = call.stored_seq if call.has_outcome else math.inf
             self._newest_result_seq = max(self._newest_result_seq, seq)
+            if self._listings and seq > self._listings[0].seq and is_parallel(call.caller.scope):
+                self._retrying.add(calling_task())
             if call.effect or call.once_per is not None or (call.step and call.step.step.takes_state):
                 self._newest_effect_seq = max(self._newest_effect_seq, seq)
         elif isinstance(error, Exception):

@@ -244,11 +244,15 @@ class Failures:
             kept |= self._with_effects.difference(self._failures_in(error))
             kept |= self._beside(kept, self._calls + 1).difference(self._failures_in(error))
             return [each for each in self._raised if each not in kept]
+        return self._ended_together(error, error, kept)
+
+    def _ended_together(self, error: BaseException, of_calls: BaseException, kept: set[Failure]) -> list[Failure]:
+        """Return the failures to forget after an error that is that of calls, or only wraps it."""
         chain, ending = {id(each) for each in self.chain(error)}, self._failures_in(error)
         # `gather` raises one of several failures. Nothing can depend on the others if no call has followed them.
         last = max((number for key, (_, number, _) in self._last_calls.items() if key not in chain), default=0)
         stay = kept | {each for each in self._raised if each.calls_before < last and each not in ending}
-        stay |= self._beside(stay, max((each.call_number for each in self._members_of(error)), default=0)) - ending
+        stay |= self._beside(stay, max((each.call_number for each in self._members_of(of_calls)), default=0)) - ending
         return [each for each in self._raised if each not in stay]
 
     def _beside(self, handled: set[Failure], before_call: int) -> set[Failure]:
@@ -272,7 +276,10 @@ class Failures:
         """Return the failures that a workflow forgets when it is retried after this error. It keeps the others."""
         if self.is_of_calls(error):
             return self.forgotten_by(error, is_strict=is_strict)
-        ending = self._failures_in(error) - self.replaced(error, by_own_errors=is_strict)
+        kept = self.replaced(error, by_own_errors=is_strict)
+        if isinstance(error, Exception) and error.__cause__ and self.is_of_calls(error.__cause__):
+            return self._ended_together(error, error.__cause__, kept)
+        ending = self._failures_in(error) - kept
         return [each for each in self._raised if each in ending]
 
     def replaced(self, error: BaseException, *, by_own_errors: bool) -> set[Failure]:
@@ -284,7 +291,8 @@ class Failures:
         found: set[Failure] = set()
         for each in self.chain(error):
             # `except*` and a `TaskGroup` raise a group while they handle its members.
-            members = self._members_of(each)
+            # An error from another task has the handled one as its context, and the failure there only as its cause.
+            members = self._members_of(each) or (self._failures_in(each.__cause__) if each.__cause__ else set())
             if members:
                 work = max(failure.last_work for failure in members)
             elif by_own_errors and isinstance(each, Exception) and not only_wraps(each):
