@@ -65,6 +65,8 @@ def is_rejection(error: BaseException) -> bool:
 
 def retry_after_s(error: BaseException) -> float:
     """Return the pause that the response of an error asks for, or 0 if it has no valid `Retry-After`."""
+    if isinstance(error, BaseExceptionGroup):  # The next attempt may ask all those providers again.
+        return max(map(retry_after_s, error.exceptions))
     for headers in (found for each in _chain(error) for found in _attributes(each, "headers")):
         with suppress(AttributeError, KeyError, TypeError, ValueError, OverflowError):
             named = {name.lower(): value for name, value in headers.items()}

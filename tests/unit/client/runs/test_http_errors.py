@@ -111,3 +111,9 @@ def test_an_error_in_a_stream_may_be_known_by_its_code(code, is_retried):
 
 def test_quitting_the_debugger_is_never_retried():
     assert RetryPolicy(retry_on=Exception).pause_s(BdbQuit(), 1, Random(0)) is None
+
+
+def test_a_group_of_errors_asks_for_the_longest_pause():
+    errors = [ConnectionError() for _ in range(3)]
+    errors[0].headers, errors[1].headers = {"Retry-After": "2"}, {"Retry-After": "5"}
+    assert retry_after_s(ExceptionGroup("all models have failed", errors)) == 5
