@@ -333,3 +333,29 @@ async def test_a_retry_warns_of_an_outcome_that_was_meant_for_other_work(cluster
         await run.retry()
         await has_status(run, "failed")
     assert warning in str((await run.info()).warnings)
+
+
+@tallystick.step(attempts=1)
+async def ship_known(parcel, *, effect_key):
+    if parcel or "mended" not in deployed:
+        raise LookupError if parcel else ConnectionError
+
+
+@tallystick.workflow(strict=True)
+async def skips_unknown_parcels(agent):
+    errors = []
+    for parcel in range(2):
+        try:
+            await ship_known(parcel)
+        except LookupError:
+            await note(f"unknown {parcel}")
+        except ConnectionError as error:
+            errors.append(error)
+    if errors:
+        raise ExceptionGroup("failed", errors)
+
+
+@simulated()
+async def test_the_handler_of_another_item_is_no_skipped_cleanup(cluster, client, caplog):
+    assert await retried(client, skips_unknown_parcels) == ["unknown 1"]
+    assert "still to be done" not in caplog.text

@@ -160,7 +160,7 @@ class AfterError:
             since = self._stale.get(call_id, math.inf) if is_value or not is_in_handler else math.inf
             if not is_in_handler and self._writes.get(call_id, math.inf) < self._newest_effect_seq:
                 since = 0  # Only an effect can have made that write necessary again.
-            elif is_in_handler and self._stale.get(call_id, math.inf) < self._newest_effect_seq:
+            elif self._is_earlier_cleanup(call):
                 since = 0  # The same goes for a cleanup.
             elif not (is_in_handler or is_value) and self._is_of_other_task(call):
                 self._notes.warn(_MIXED_UP.format(call.label))
@@ -171,6 +171,14 @@ class AfterError:
         if since < self._newest_result_seq and (self._listings or self._notes.follows_retried_failure(call.stored_seq)):
             self._notes.warn(_STALE.format(call.label))
             await self._notes.write()
+
+    def _is_earlier_cleanup(self, call: Call) -> bool:
+        """Return whether a new error leads to a call that the retried one had led to, after a further effect."""
+        error = call.caller.handling
+        is_overtaken = max(self._listings[0].seq, call.stored_seq) < self._newest_effect_seq
+        if error is None or not (is_overtaken and call.does_work) or call.caller.scope.failures.is_replayed(error):
+            return False
+        return self._notes.follows_retried_failure(call.stored_seq)
 
     def _is_of_other_task(self, call: Call) -> bool:
         """A parallel task that makes up for a failed call can't have made the equal calls that followed the error."""

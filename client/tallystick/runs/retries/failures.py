@@ -227,6 +227,10 @@ class Failures:
             return True
         return isinstance(error, BaseExceptionGroup) and all(map(self.is_of_calls, error.exceptions))
 
+    def is_replayed(self, error: BaseException) -> bool:
+        """Return whether an error is, or has come from, a failure that an earlier execution has stored."""
+        return any(each.notes[0].seq for each in self._failures_in(error))
+
     def has_led_to(self, error: BaseException) -> bool:
         """Return whether an error is the failure of a call, or has one among its causes."""
         return bool(self._failures_in(error))
