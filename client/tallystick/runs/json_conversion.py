@@ -95,7 +95,7 @@ class Types:
             stored = with_shape(stored, shape)
         if not is_exact:
             self.log_loss("return", result, stored)
-            if isinstance(without_shape(stored), dict | list) and any(self.classes(["return"])):
+            if isinstance(without_shape(stored), dict | list) and self._result_classes:
                 return self._with_made_defaults(stored)
         return stored
 
@@ -126,8 +126,12 @@ class Types:
         return stored
 
     @functools.cached_property
+    def _result_classes(self) -> list[type]:
+        return [] if self.is_json("return") else list(self.classes(["return"]))
+
+    @functools.cached_property
     def _result_has_factories(self) -> bool:
-        return not self.is_json("return") and any(map(has_factories, self.classes(["return"])))
+        return any(map(has_factories, self._result_classes))
 
     def log_loss(self, name: str, value: object, stored: JSON, remedy: str = "", *, must_fit: bool = False) -> None:
         """Log once if the value of the parameter `name`, or of "return", will not come back as it is."""

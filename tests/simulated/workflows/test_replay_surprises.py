@@ -136,7 +136,8 @@ async def test_a_stored_result_keeps_the_first_default_of_a_field_that_its_class
         await note(getattr(await fetch(), "number", None))
         await agent.ask("Go on?", timeout_s=0)
 
-    for fetch in map(version, (create_model("Order"), Order, Order)):  # noqa: B007 - `numbers` calls it
+    for kind in (create_model("Order"), Order, Order):
+        fetch = version(kind)
         with pytest.raises(TimeoutError):
             await client.agent("a").run(numbers)
     assert len(happened) == 2

@@ -67,6 +67,11 @@ class Failure:
     last_work: int
     number: int
 
+    @property
+    def stored_seq(self) -> int:
+        """Where an earlier execution has stored it, or 0 if it is new."""
+        return self.notes[0].seq
+
     def is_raised_as(self, error: BaseException | None) -> bool:
         """Return whether this is the error. asyncio copies a `TimeoutError` on its way between threads."""
         own = self.error
@@ -136,7 +141,7 @@ class Failures:
     @property
     def has_replayed(self) -> bool:
         """Whether the code has got a failure that an earlier execution has stored."""
-        return any(each.notes[0].seq for each in self._raised)
+        return any(each.stored_seq for each in self._raised)
 
     def effect_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that an effect has ended, in this scope or in one of its steps."""
@@ -229,7 +234,7 @@ class Failures:
 
     def is_replayed(self, error: BaseException) -> bool:
         """Return whether an error is, or has come from, a failure that an earlier execution has stored."""
-        return any(each.notes[0].seq for each in self._failures_in(error))
+        return any(each.stored_seq for each in self._failures_in(error))
 
     def has_led_to(self, error: BaseException) -> bool:
         """Return whether an error is the failure of a call, or has one among its causes."""

@@ -23,7 +23,7 @@ async def read_later_calls(scope: Scope) -> None:
 
 def handled_before(scope: Scope, error: BaseException, failures: Iterable[Failure]) -> set[Failure]:
     """Return those of the failures that have to stay, although this error has ended the code of the scope."""
-    if not (replayed := [each for each in failures if each.notes[0].seq]):
+    if not (replayed := [each for each in failures if each.stored_seq]):
         return set()
     replay = scope.run.replay
     left = [
@@ -34,9 +34,9 @@ def handled_before(scope: Scope, error: BaseException, failures: Iterable[Failur
         and each.label not in replay.made_labels  # The code has come that far, but with other arguments.
     ]
     last_seq = max((each.seq for each in left), default=0)
-    handled = {each for each in replayed if each.notes[0].seq < last_seq}
+    handled = {each for each in replayed if each.stored_seq < last_seq}
     if handled and (scope.failures.is_of_calls(error) or only_wraps(error)):
-        first_seq = min(each.notes[0].seq for each in handled)
+        first_seq = min(each.stored_seq for each in handled)
         label = min((each.seq, each.label) for each in left if each.seq > first_seq)[1]
         replay.notes.warn(
             f"a replay has ended with an error after which the run had already called {label}. That may have been a "
