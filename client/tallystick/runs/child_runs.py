@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from tallystick._model.conversion import to_json
@@ -59,7 +60,8 @@ class ChildCall:
             return None
         kept = cast("dict[str, Any]", self._call.result)
         stored: Any = Shaped(kept["result"], kept["shape"]) if "shape" in kept else kept["result"]
-        result = self._types.convert("return", stored)
+        fill = partial(self._call.caller.scope.first_defaults, ["result", self._call.name], counts=False)
+        result = self._types.convert("return", self._types.with_first_defaults(stored, fill))
         await self._at_parent(self._hold())
         return kept["run"], result
 

@@ -97,8 +97,7 @@ class RunHandle(Generic[ResultT]):
             TimeoutError: it has not ended in time.
             Conflict: `RUN_CIRCLE`, the calling workflow would wait for itself.
         """
-        value = await self._stored_result(timeout_s)
-        return cast("ResultT", without_shape(value) if self._types is None else self._types.convert("return", value))
+        return cast("ResultT", converted_result(self, await self._stored_result(timeout_s)))
 
     async def _stored_result(self, timeout_s: float | None = None) -> JSON:
         if timeout_s is not None:
@@ -525,3 +524,16 @@ async def unschedule(store: WorkflowStore, ref: common_pb2.AgentRef, name: str) 
         await store.write(lambda stub: stub.DeleteSchedule, request)
 
     await recorded("agent.unschedule", [ref.agent, name], write, target="schedules")
+
+
+def converted_result(run: RunHandle[Any], stored: JSON) -> object:
+    """Return a run's result as it is annotated."""
+    types = run.source[1]
+    return without_shape(stored) if types is None else typed_result(types, stored, [run.agent, run.id], counts=False)
+
+
+def typed_result(types: Types, stored: JSON, run: JSON, *, counts: bool) -> object:
+    """Do the same without a handle. Each replay gets the same values for new fields; see `Scope.first_defaults`."""
+    if (scope := CURRENT.get()) and not scope.run.has_ended:
+        stored = types.with_first_defaults(stored, functools.partial(scope.first_defaults, run, counts=counts))
+    return types.convert("return", stored)

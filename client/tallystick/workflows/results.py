@@ -27,7 +27,7 @@ from tallystick.v1.workflow_pb2 import RUN_STATUS_DONE, RunInfo, RunName
 from tallystick.workflows.code import retrieve
 from tallystick.workflows.control import RUN_CALLS
 from tallystick.workflows.execution import Execution, current_execution
-from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.handle import RunHandle, converted_result
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import STATUSES
@@ -99,9 +99,7 @@ async def _collecting(execution: Execution, scope: Scope, runs: Sequence[RunHand
 
 async def _outcome(run: RunHandle[Any], kept: Sequence[Any], returns_error: bool) -> Any:
     try:
-        if not kept:
-            return await run.result()
-        return without_shape(kept[0]) if (types := run.source[1]) is None else types.convert("return", kept[0])
+        return converted_result(run, kept[0]) if kept else await run.result()
     except Exception as error:
         if returns_error:
             return error

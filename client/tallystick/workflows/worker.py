@@ -28,7 +28,7 @@ from tallystick.v1 import lease_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import UNDER_TEST, Blocking, Execution, check_no_budget, current_execution
-from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.handle import RunHandle, typed_result
 from tallystick.workflows.hold import BEFORE_RESULTS
 from tallystick.workflows.lookalike_runs import arguments_to_continue
 from tallystick.workflows.output import OutputWriter
@@ -480,7 +480,7 @@ async def run_here(
 
     identity: list[JSON] = [agent, workflow.name, arguments.identity]
     result = await recorded("agent.run", identity, run, target=identity[:2], values=arguments.values)
-    return workflow.types.convert("return", result)
+    return typed_result(workflow.types, result, identity, counts=True)
 
 
 def check_workflows(workflows: Sequence[object], *, is_blocking: bool) -> None:

@@ -310,3 +310,40 @@ async def test_a_long_wait_in_an_anyio_task_group_says_how_to_free_the_worker(cl
     warn_once.cache_clear()
     await client.agent("a").run(in_anyio_group)
     assert caplog.text.count("use asyncio.TaskGroup") == 1
+
+
+deployed = {}
+
+
+@tallystick.workflow
+async def delegates(agent, way):
+    child, fetch = agent.client.agent("b"), deployed["fetch"]
+    if way.endswith("run"):
+        order = await child.run(fetch)
+    else:
+        run = await child.start(fetch)
+        order = await run.result() if way == "result" else (await agent.results([run]))[0]
+    await note(getattr(order, "number", None))
+    for _ in range(3):
+        await agent.receive()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["result", "results", "run", "plain run"])
+@simulated()
+async def test_the_result_of_a_child_keeps_the_first_default_of_a_gained_field(cluster, client, way):
+    def version(kind):
+        async def fetch(agent):
+            return kind()
+
+        fetch.__annotations__["return"] = kind
+        return fetch if way == "plain run" else tallystick.workflow(name="fetch")(fetch)
+
+    run = await client.agent("a").start(delegates, way)
+    for kind in (create_model("Order"), Order, Order):
+        fetch = deployed["fetch"] = version(kind)
+        async with client.worker(delegates, *([] if way == "plain run" else [fetch])):
+            await client.agent("a").send("next")
+            await cluster.sleep(60)
+    await run.result(timeout_s=60)
+    assert len(happened) == 2
