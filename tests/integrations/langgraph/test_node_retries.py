@@ -234,3 +234,34 @@ def test_a_node_keeps_an_error_whose_fallback_a_bad_deploy_has_not_reached():
     PROGRAM["body"] = body
     simulate(scenario)
     assert made == ["card", "debit"]
+
+
+@pytest.mark.parametrize("has_fallback", [False, True])
+def test_a_node_that_runs_again_after_the_fallback_for_a_tool_leaves_a_warning(caplog, has_fallback):
+    made = []
+
+    @tool
+    async def card() -> str:
+        """Pay, but fail at the first call."""
+        made.append("card")
+        if len(made) == 1:
+            raise ConnectionError
+        return "paid"
+
+    @tallystick.step
+    async def debit():
+        made.append("debit")
+
+    async def pay(_state):
+        try:
+            await card.ainvoke({})
+        except ConnectionError:
+            await (debit() if has_fallback else card.ainvoke({}))
+        if len(made) == 2:
+            raise ConnectionError
+
+    async def body(agent):
+        await run_graph(agent, graph_of(pay), HI)
+
+    execute(body, retries=1)
+    assert ("further work after tool/card had failed" in caplog.text) == has_fallback

@@ -7,10 +7,27 @@ from langgraph.errors import GraphBubbleUp
 from tallystick._model.digests import digest_of
 from tallystick.integrations._loops.errors import is_cancelled
 from tallystick.integrations.langgraph.graph_parts import Part
+from tallystick.runs.identity import READS, WAITS
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.retries.failed_calls import check_next_attempt, cleanup_warnings
 from tallystick.runs.retries.handled_failures import handled_before
+from tallystick.runs.scope import Action
 from tallystick.workflows.failed_cleanups import check_cancelled_attempt, is_in_loser
+
+
+def record_tool_end(part: Part, error: BaseException | None) -> None:
+    """Let a task know whether its tool has failed. That error isn't stored, so its next attempt repeats the call."""
+    if part.parent and part.label.startswith("tool/"):
+        if error is None:
+            part.parent.failed_tools.pop(part.label, None)
+        elif isinstance(error, Exception) and not isinstance(error, GraphBubbleUp):
+            part.parent.failed_tools.setdefault(part.label, False)
+
+
+def record_work(part: Part, action: Action) -> None:
+    """Record a call that may be the fallback for a tool which has failed."""
+    if action.scope is part.scope and action.label not in WAITS and action.label not in READS:
+        part.failed_tools |= {label: True for label in [*part.failed_tools] if label != action.label}
 
 
 def prepare_next_attempt(part: Part, error: BaseException) -> None:
@@ -29,6 +46,8 @@ def prepare_next_attempt(part: Part, error: BaseException) -> None:
             check_cancelled_attempt(scope, part.label, error)
         if cleanups := scope.failures.cleanups(error):
             notes.replace(BEGUN, _key(part), {"cleanups": cleanups})
+    if replaced := [label for label, has_work_after in part.failed_tools.copy().items() if has_work_after]:
+        notes.replace(BEGUN, _tools_key(part), {"tool": replaced[0]})
     for failure in forgotten:
         if not is_interrupted or isinstance(failure.error, GraphBubbleUp):  # An `except` block may interrupt.
             notes.withdraw(failure.notes)
@@ -41,6 +60,16 @@ def warn_of_earlier_attempt(part: Part) -> None:
         for warning in cleanup_warnings(part.label, note.value["cleanups"]):
             # A tool and its task have the same cleanups, which need only one warning.
             notes.warn(warning, digest_of([part.task, warning.replace(part.label, "")]))
+    elif note := notes.get(BEGUN, _tools_key(part)):
+        notes.warn(
+            f"{part.label} runs again, although it had done further work after {note.value['tool']} had failed. If "
+            "that was a fallback, check whether both ways have taken effect. Call the tool in a step, whose error is "
+            "stored"
+        )
+
+
+def _tools_key(part: Part) -> str:
+    return digest_of(["replaced tools", part.scope.inside])
 
 
 def _key(part: Part) -> str:

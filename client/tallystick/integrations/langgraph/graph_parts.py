@@ -34,6 +34,7 @@ class Part:
         starts: the places of the subgraphs and `@task` calls that a task has started.
         refused_calls: the warnings that are due if it succeeds although Tallystick has refused its calls.
         failed_subgraphs: the `ns` of each graph that this task has invoked and that has ended with an error.
+        failed_tools: for each tool whose last call in it has failed, whether it has begun other work since.
         used: what a model has reported so far, until its complete reply is counted.
         call_chunks: the parts of tool calls that a model has streamed so far.
         is_admitted: it has got its permit, or needs none.
@@ -67,6 +68,7 @@ class Part:
     refusal: Refused | None = None
     refused_calls: list[str] = field(default_factory=list)
     failed_subgraphs: set[str] = field(default_factory=set)
+    failed_tools: dict[str, bool] = field(default_factory=dict)
     results: dict[Part, object] = field(default_factory=dict)
     runner: asyncio.Task[Any] | None = None
     asked_for: set[str] = field(default_factory=set)

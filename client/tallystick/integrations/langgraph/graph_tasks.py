@@ -44,7 +44,12 @@ from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.options import LoopOptions
 from tallystick.integrations._loops.uncounted_calls import has_model_budget, watching_calls
 from tallystick.integrations.langgraph.effect_inputs import content_digest
-from tallystick.integrations.langgraph.graph_attempts import prepare_next_attempt, warn_of_earlier_attempt
+from tallystick.integrations.langgraph.graph_attempts import (
+    prepare_next_attempt,
+    record_tool_end,
+    record_work,
+    warn_of_earlier_attempt,
+)
 from tallystick.integrations.langgraph.graph_order import StartOrder
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
@@ -242,6 +247,7 @@ class GraphTasks(BaseCallbackHandler):
         if task.refusal:
             raise task.refusal
         part.effects.add(action)
+        record_work(part, action)
 
     def _check_end(self, run_id: UUID) -> None:
         if (part := self._open.get(run_id)) and (part.refusal or self.answers.lacks_interrupt(part.task)):
@@ -576,6 +582,7 @@ class GraphTasks(BaseCallbackHandler):
             self.interrupted_steps.update(each.id for each in error.args[0])
         self._check_repeats(part, error)
         self._pass_on_refusal(part, error)
+        record_tool_end(part, error)
         if has_failed := error is not None and not isinstance(error, GraphBubbleUp):
             with self._lock:
                 self.failed.setdefault(id(error), (error, part))
