@@ -1201,6 +1201,10 @@ class Agent:
         In a workflow, the block keeps its permit during waits and after a crash. Inside a step or a plain run, the
         permit ends with the lease.
 
+        A run that fails gives up its permits. If the limit has a concurrency of 1, another run may then change what
+        this one has read in the block. So before the retry continues there with stored outcomes, a strict run is held,
+        and any other gets a warning. A block whose permit has ended with the lease gets the warning too.
+
         If the code leaves the block while one of its steps is still in an attempt, as after a cancel or an error in
         `asyncio.gather`, the permit is kept for that attempt for up to ten minutes. Attempts that begin later don't
         have it, so use `asyncio.TaskGroup` in the block if the code continues after such an error.

@@ -22,7 +22,7 @@ from tallystick.http.need import Need, Reads
 from tallystick.http.policy import Policy
 from tallystick.http.store import OpenRun, Store
 from tallystick.runs.questions import Question, is_asked_by_tallystick
-from tallystick.runs.retries.failures import EFFECT_AFTER, STEP_AFTER
+from tallystick.runs.retries.failures import STEP_AFTER, call_after
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import IfBusy
 from tallystick.workflows.values import STATUSES, RunStatus
@@ -192,8 +192,7 @@ class PolicyAuth(Auth):
 
 def _check_failure(failure: Mapping[str, Any]) -> None:
     """Refuse a retry if a step has followed the error, or if the worker hasn't stored whether one has."""
-    has_cleaned_up = failure.get(EFFECT_AFTER) or failure.get(STEP_AFTER)
-    _require("retry a run in which a step has run after its error", not has_cleaned_up)
+    _require("retry a run in which a step has run after its error", not call_after(failure))
     if "forget" in failure:  # A failure without it, such as that of lost workers, lets the code continue as before.
         _require("retry a run that has failed on a worker of an older version", STEP_AFTER in failure)
 

@@ -130,7 +130,8 @@ class Asking:
         name = call_name(replay.run_name, ASK, digest_of([call.name, attempt]), 1)
         if (found := await replay.log.find(name)) is not None and found.is_completed:
             return found.result
-        question = self._question(name, f"Did {call.name.removeprefix(ONCE)} happen? {why}", None)
+        effect = call.label if call.once_per is None else call.name.removeprefix(ONCE)
+        question = self._question(name, f"Did {effect} happen? {why}", None)
         answer = await self._wait(call, question, None)
         return await replay.log.step(name, returning(answer), repeats=True, cause=replay.cause)
 

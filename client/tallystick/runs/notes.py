@@ -137,6 +137,10 @@ class Notes:
         """Return whether a seq lies between a failure and the retry that has withdrawn it."""
         return any(failed < seq < retried for failed, retried in self._retried_failures)
 
+    def precedes_retry(self, seq: int) -> bool:
+        """Return whether a retry has withdrawn a failure since a seq."""
+        return any(seq < retried for _, retried in self._retried_failures)
+
     def get(self, kind: str, key: str) -> Note | None:
         """Return a note, or None."""
         return self._by_kind[kind].get(key)

@@ -15,6 +15,7 @@ from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
+from tallystick.runs.first_arguments import has_other_arguments, make_with_first_arguments
 from tallystick.runs.hidden_fields import marks_with_subclass_fields, secrets_hash
 from tallystick.runs.identity import STEP, function_name
 from tallystick.runs.log import StoredStep, returning
@@ -125,7 +126,7 @@ class OnceSteps:
         own = self._replay.stored.lasting.get(name)
         if name in self._adopted or (own and own.step and own.step.attempt == found.attempt and not own.may_be_foreign):
             return False
-        return found.arguments is not None and step_call.with_given(found.arguments).digest != step_call.digest
+        return has_other_arguments(found, step_call)
 
     async def _make_unkeyed(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
         """Run a step whose service has no keys. If it may have happened, a person says whether it did."""
@@ -145,37 +146,3 @@ class OnceSteps:
         if await self._asking.has_happened(call, unknown.metadata.get("attempt", ""), unknown.message):
             return await self._replay.log.step(name, returning(None), repeats=True)
         return await self._replay.attempt(call, step_call, invoke)
-
-
-async def make_with_first_arguments(replay: Replay, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
-    """Run a step whose service recognizes its key, so it can be repeated.
-
-    If an earlier execution began it with other arguments, these come first: the service may know them. They alternate
-    with the new ones, since it may also have refused them.
-    """
-    variants, earlier = [step_call], call.found.arguments if call.found is not None else None
-    if earlier is not None and (incomplete := step_call.incomplete_in(earlier)):
-        replay.notes.warn(
-            f"{call.label} is repeated with its effect_key, but with new arguments, because the earlier value of "
-            f"{', '.join(incomplete)} had a secret, an excluded field or a field of a subclass that isn't stored. "
-            "Check which of the two calls the service has accepted"
-        )
-    elif earlier is not None and (first := step_call.with_given(earlier)) is not step_call:
-        variants.insert(0, first)
-        if step_call.step.once_per:
-            replay.notes.warn(
-                f"{call.label} is first tried with the arguments of an unfinished call for the same once_per, which "
-                "may have had its effect. They differ from this run's arguments, so check which of them were used"
-            )
-
-    async def attempt(number: int) -> JSON:
-        current = variants[number % len(variants)]
-        try:
-            return await replay.attempt(call, current, invoke, keeps_arguments=True)
-        except GiveUp:
-            if current is step_call:
-                raise
-        variants.remove(current)  # Nothing has happened with the old arguments, and the new ones may be accepted.
-        return await replay.attempt(call, step_call, invoke, keeps_arguments=True)
-
-    return await replay.with_retries(call, step_call.step, attempt)

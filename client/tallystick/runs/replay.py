@@ -82,6 +82,7 @@ from tallystick.runs.retries.dropped_effects import Effects
 from tallystick.runs.retries.failed_calls import (
     forget_after_cancel,
     forget_inner_failures,
+    may_undo,
     replayed_error,
     store_failure,
     to_try_again,
@@ -330,6 +331,9 @@ class Replay:
                     control.call_is_identified(call)
                     await self._look_up(call)
                 await control.admit(call)
+            if may_undo(call):
+                for around in scope.chain:
+                    around.failures.step_runs(call)
             await self.after_error(scope).call_begins(call)
             if call.does_work:
                 call.work_numbers = tuple(around.failures.count_work() for around in scope.chain)
@@ -367,6 +371,8 @@ class Replay:
                 call.began = scope.order.now()
                 self.made_labels.add(stored_label(call.label))
                 return
+            if self.permits:
+                self.permits.call_is_replayed(call)
             if call.failure is not None and not call.contestants and not call.is_question:
                 scope.failures.on_their_way[call.failure.name] = call.failure
             if not call.caller.is_thread or (scope.run.is_async_workflow and not scope.inside):

@@ -22,6 +22,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
 from tallystick.runs.changes.former_calls import Values, former_once_name
+from tallystick.runs.first_arguments import make_identified
 from tallystick.runs.hidden_fields import marks_with_subclass_fields
 from tallystick.runs.identity import (
     IN_LOOP,
@@ -33,7 +34,7 @@ from tallystick.runs.identity import (
 )
 from tallystick.runs.implicit_inputs import owner_digest
 from tallystick.runs.lookalikes import has_objects
-from tallystick.runs.once_per import OnceSteps, make_with_first_arguments
+from tallystick.runs.once_per import OnceSteps
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp, exit_as_error
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
@@ -178,9 +179,7 @@ class Run:
                     if step.once_per:
                         return await self._once.make(call, step_call, invoke)
                     if step.takes_key and step.identified_by is not None:
-                        if call.name in replay.stored.by_name:
-                            call.found = await replay.log.find(call.name)
-                        return await make_with_first_arguments(replay, call, step_call, invoke)
+                        return await make_identified(replay, self.asking, call, step_call, invoke)
                     return await replay.with_retries(call, step, lambda _: replay.attempt(call, step_call, invoke))
                 except GiveUp as given_up:
                     error, call.has_given_up = given_up.error, True

@@ -118,7 +118,9 @@ def step(
             ids. A `SecretStr` is refused, and so are two classes of the annotation that have the same JSON.
         identified_by: The parameters that identify a call within a run; by default, all of them do. The others may
             change between replays, as a prompt does with a deploy, and need not be JSON. With `()`, calls are known
-            only as the first, second and third, so they must not overlap.
+            only as the first, second and third, so they must not overlap. If a call with an `effect_key` is unfinished
+            and its other arguments have changed, it is first repeated with the stored ones, and the run gets a warning.
+            After `retry`, a strict run instead asks a person whether that call has happened.
         attempts: How often a failing call is tried. The default is 5, or 1 for a step that has `once_per` but neither
             `effect_key` nor `retry_on`. To end the attempts early, use `raise tallystick.GiveUp(error)`. The last
             error of an inner step ends them too, since that step has had its own attempts.

@@ -16,6 +16,7 @@ from tallystick.runs.identity import LIMIT, WAITS
 from tallystick.runs.lanes import count_call
 from tallystick.runs.notes import Note
 from tallystick.runs.previews import with_stored_path
+from tallystick.runs.retries.failed_calls import may_undo
 from tallystick.runs.retry import exit_as_error, mark_ordinary
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
@@ -48,8 +49,6 @@ from tallystick.workflows.values import Cancelled, Suspended
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""
 
-_UNDOING: Final = frozenset({"run.cancel", "run.retry", "run.resolve", "agent.schedule", "agent.unschedule"})
-
 
 class WorkflowControl:
     """The `Control` of one execution. `runs/replay.py` says when each method is called."""
@@ -76,7 +75,7 @@ class WorkflowControl:
         self.late_spending: Final = LateSpending(stored, output, delays)
         self.direct_model_calls: Final = DirectModelCalls(suspension)
         self._late_cancels: dict[Call, asyncio.CancelledError] = {}
-        """Under a budget, a step that has returned stores its result before its caller gets the run's cancel."""
+        """A step that has returned stores its result before its caller gets the cancel of its task or of a budget."""
         self.ending: Final = Ending(suspension, cancellation, has_budget=bool(stored.budgeted))
         self._order = CallOrder(code)
         self._unrecorded_writes = UnrecordedWrites(has_run_before=stored.has_run_before)
@@ -116,7 +115,7 @@ class WorkflowControl:
         self._abandoned.check(call)
         await self._cancellation.admit(call)
         if not call.has_outcome:
-            if _may_undo(call) and not self._cancellation.is_delivered:
+            if may_undo(call) and not self._cancellation.is_delivered:
                 await self._abandoned.wait_before(call)
             if call.label in WAITS:
                 call.caller.scope.run.replay.divergence.mix_ups.has_waited = True
@@ -128,9 +127,6 @@ class WorkflowControl:
             self._unrecorded_writes.call_is_made(call)
             if self._restore:
                 self._restore.call_is_made(call)
-        if _may_undo(call):
-            for each in call.caller.scope.chain:
-                each.failures.step_runs(call)
 
     @asynccontextmanager
     async def queueing(self, call: Call, lock: asyncio.Lock) -> AsyncGenerator[None]:
@@ -181,9 +177,9 @@ class WorkflowControl:
             await self._output.flush(scope)
             await scope.run.replay.notes.write()
         except asyncio.CancelledError as cancel:
-            if not (self._stored.budgeted and self._cancellation.is_delivered):
+            if self._suspension.over.done() or (self._cancellation.is_delivered and not self._stored.budgeted):
                 raise
-            self._late_cancels[call] = cancel  # The step's own usage can cause it, and its result has been paid for.
+            self._late_cancels[call] = cancel  # A sibling's error or the step's own usage can cause it.
             await self._output.flush(scope)
             await scope.run.replay.notes.write()
         await self._suspension.check_not_over()
@@ -223,8 +219,8 @@ class WorkflowControl:
             if error is None:
                 self.skipped_cleanups.call_returns(call)
             elif self._is_final_cancel(error):
-                self.skipped_cleanups.call_is_cancelled(call, error, may_undo=_may_undo(call))
-            if call.caller.handling is not None and _may_undo(call) and not self._suspension.over.done():
+                self.skipped_cleanups.call_is_cancelled(call, error, may_undo=may_undo(call))
+            if call.caller.handling is not None and may_undo(call) and not self._suspension.over.done():
                 check_cleanup_call(call, error, is_run_cancelled=self._cancellation.is_delivered)
                 # In the function's own task or thread, only its code can have dropped an error.
                 is_parallel = (
@@ -291,10 +287,3 @@ class WorkflowControl:
         await self._delays.wait(call, pause_s)
         if call.caller.is_thread:
             await self._cancellation.admit(call)
-
-
-def _may_undo(call: Call) -> bool:
-    """Return whether a call may undo earlier work. An adapter's own steps don't, such as one that saves a turn."""
-    if call.step and not call.effect:
-        return is_of_program(call.caller.scope, call.label)
-    return call.does_work or call.label in _UNDOING

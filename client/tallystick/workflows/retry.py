@@ -11,7 +11,7 @@ from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import RESULT
 from tallystick.runs.notes import FAILURE, Note
 from tallystick.runs.retries.failed_calls import FALLBACK_WARNING, fallback_among
-from tallystick.runs.retries.failures import EFFECT_AFTER, STEP_AFTER, Failure
+from tallystick.runs.retries.failures import EFFECT_AFTER, STEP_AFTER, Failure, call_after
 from tallystick.runs.retries.handled_failures import handled_before, read_later_calls
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Scope
@@ -77,7 +77,7 @@ class Retry:
             self._children.unlisted_until_ms = await now_unix_ms()
         if not (seqs := sorted(note.seq for note in notes if note.kind == FAILURE)):
             return
-        if cleanup := failure.get(EFFECT_AFTER):  # `Agent.run` retries without `RunHandle.retry`.
+        if cleanup := call_after(failure):  # `Agent.run` retries without `RunHandle.retry`.
             text = "run %s is retried, and had called %s after its error. If that undid earlier steps, they stay undone"
             logger.warning(text, self._run_id, cleanup)
         is_of_older_worker = STEP_AFTER not in failure

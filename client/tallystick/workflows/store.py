@@ -30,7 +30,7 @@ from tallystick.runs.large_results import LargeResults
 from tallystick.runs.lookalikes import replaced_marks
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.questions import Questions
-from tallystick.runs.retries.failures import EFFECT_AFTER
+from tallystick.runs.retries.failures import call_after
 from tallystick.runs.retry import mark_final
 from tallystick.runs.stored_errors import rebuilt_error, stored_error_text
 from tallystick.runs.unsaved_turns import turn_warnings
@@ -314,10 +314,10 @@ class WorkflowStore:
             )
 
     async def cleanup_of(self, agent: str, run_id: str) -> str:
-        """Return the name of an effect that has followed the error of a failed run, or ""."""
+        """Return the name of a step or a write that has followed the error of a failed run, or ""."""
         run = (await self.get(agent, run_id)).run
         with suppress(Refused):  # A caller may retry a run without being able to read a large error.
-            return str((await self.failure(run)).get(EFFECT_AFTER, ""))
+            return call_after(await self.failure(run))
         return ""
 
     async def queue_again(self, agent: str, run_id: str, retries: int) -> None:

@@ -248,7 +248,7 @@ async def book_trip(agent, cleanup):
     try:
         await book_part("car")
     except ConnectionError as error:
-        if cleanup == "no effect":
+        if cleanup == "no key":
             await note("failed")
         elif cleanup == "in a task":
             await asyncio.gather(book_part("no flight"))
@@ -263,11 +263,11 @@ async def book_trip(agent, cleanup):
 
 
 @pytest.mark.slow(keep=1)
-@pytest.mark.parametrize("cleanup", ["effect", "in a task", "other error", "no effect", "handled"])
+@pytest.mark.parametrize("cleanup", ["effect", "in a task", "other error", "no key", "handled"])
 @simulated()
-async def test_retry_warns_if_an_effect_finished_while_the_final_error_was_handled(cluster, client, caplog, cleanup):
+async def test_retry_warns_if_a_step_finished_while_the_final_error_was_handled(cluster, client, caplog, cleanup):
     async with client.worker(book_trip):
         run = await client.agent("a").start(book_trip, cleanup)
         await has_status(run, "failed")
     await run.retry()
-    assert ("still counts them as done" in caplog.text) == (cleanup not in ("no effect", "handled"))
+    assert ("still counts them as done" in caplog.text) == (cleanup != "handled")

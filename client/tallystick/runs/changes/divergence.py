@@ -244,6 +244,16 @@ class Divergence:
             self.checked.remove(call)
         return True
 
+    async def confirm(self, call: Call, key: str, problem: str, remedy: str) -> bool:
+        """Hold a strict run until a person lets a call proceed, once for each key. Return False if it isn't held."""
+        if self._notes.get(BEGUN, key):
+            return True
+        held = Call(call.caller, call.label, "", name=key, key=key, remedy=remedy)
+        passed = StoredCall(call_name(call.caller.scope.run.name, call.label, key, 1), key, can_be_kept=False)
+        if decision := self.is_strict and self.decide and await self.decide(held, [passed], problem):
+            self._notes.replace(BEGUN, key, {}, [decision.hold])
+        return bool(decision)
+
     async def check_result_is_own(self, call: Call) -> None:
         """Hold the run or warn, if a stored result turns out to have gone to another call than its own."""
         scope, stored = call.caller.scope, self._stored.get(call.name)

@@ -7,9 +7,6 @@ from typing import TYPE_CHECKING
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_of_program, is_write
-from tallystick.runs.identity import call_name
-from tallystick.runs.notes import BEGUN
-from tallystick.runs.stored_calls import StoredCall
 
 if TYPE_CHECKING:
     from tallystick.runs.replay import Replay
@@ -47,16 +44,11 @@ class LostChanges:
 
     async def check(self, call: Call, context: object, how: str = "with") -> None:
         """Wait for a person's decision about one of the contexts. It covers all changes of the same skipped work."""
-        notes, divergence, (skipped, _) = self._replay.notes, self._replay.divergence, self._contexts[id(context)]
-        key = digest_of(["tallystick_changed_context", skipped])
-        if not (divergence.is_strict and divergence.decide) or notes.get(BEGUN, key):
-            return
+        skipped, _ = self._contexts[id(context)]
         problem = (
             f"it calls {call.label} {how} a context or dependencies that lack what {skipped} had changed in them. For "
             "later runs, return such data or write it to the state, and give a cache a name that begins with an "
             "underscore"
         )
-        held = Call(call.caller, call.label, "", name=key, key=key, remedy="Cancel this run")
-        passed = StoredCall(call_name(self._replay.run_name, call.label, key, 1), key, can_be_kept=False)
-        if decision := await divergence.decide(held, [passed], problem):
-            notes.replace(BEGUN, key, {}, [decision.hold])
+        key = digest_of(["tallystick_changed_context", skipped])
+        await self._replay.divergence.confirm(call, key, problem, "Cancel this run")

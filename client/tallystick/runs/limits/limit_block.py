@@ -127,6 +127,8 @@ class LimitBlock:
                 permit.cleanup_tasks = WeakSet()
             if call.has_outcome:
                 await find()
+            is_lost = call.has_outcome and not permit.is_held and permit.cleanup_tasks is None
+            permit.may_have_lost_mutex = permit.limit.concurrency == 1 and (is_lost or bool(inside))
         except BaseException:
             permits.release(permit)
             raise

@@ -30,6 +30,7 @@ from tallystick._util.caller_thread import CALLER_ERROR
 from tallystick._util.shield import shield
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError, Unavailable, Undecided
 from tallystick.runs.current import note_own_count
+from tallystick.runs.limits import lost_mutex
 from tallystick.runs.limits.limit_block import AROUND, BLOCK
 from tallystick.runs.limits.parents_place import ParentsPlace
 from tallystick.runs.limits.spare_threads import spare_threads
@@ -80,6 +81,8 @@ class Permit:
         workers: for a block, the attempts that have begun in it and their threads, as long as they are at work.
         deadline: frees the permit of a block that was left, if its workers take too long.
         cleanup_tasks: for a block that was added around cancelled work, the tasks that its cleanup has started.
+        may_have_lost_mutex: it is for a block with a concurrency of 1, and no earlier execution has left it its permit.
+        outdated: the label of a stored outcome that such a block has got, until its next new call has been checked.
     """
 
     owner: Permits
@@ -105,6 +108,8 @@ class Permit:
     workers: set[object] = field(default_factory=set)
     deadline: asyncio.TimerHandle | None = None
     cleanup_tasks: WeakSet[asyncio.Task[Any]] | None = None
+    may_have_lost_mutex: bool = False
+    outdated: str = ""
 
     @property
     def queue(self) -> tuple[str, str, str]:
@@ -228,8 +233,13 @@ class Permits:
         block.workers.clear()
         self.release(block)
 
+    def call_is_replayed(self, call: Call) -> None:
+        """Record that the code in the blocks around a call gets a stored outcome."""
+        lost_mutex.record_stored_outcome(call)
+
     async def take_for_blocks(self, call: Call) -> None:
         """Before a new call, take the permits of the blocks that the replay has entered without them."""
+        await lost_mutex.check_new_call(call)
         for permit in AROUND.get():
             if permit.owner is self and not permit.is_waived(call.caller.scope, call.caller.handling):
                 await self.take(permit, call)

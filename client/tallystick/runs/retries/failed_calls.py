@@ -13,9 +13,10 @@ from tallystick._model.json import JSON
 from tallystick.errors import TallystickError
 from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
+from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.identity import CHILD, function_in
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, Note
-from tallystick.runs.retries.failures import EFFECT_AFTER, FALLBACK_IN, STEP_AFTER, Failure, only_wraps
+from tallystick.runs.retries.failures import FALLBACK_IN, Failure, call_after, only_wraps
 from tallystick.runs.retries.handled_failures import handled_before
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
@@ -27,7 +28,16 @@ FALLBACK_WARNING: Final = (
     "call, so check whether both the call and a fallback for it have happened"
 )
 
+_UNDOING: Final = frozenset({"run.cancel", "run.retry", "run.resolve", "agent.schedule", "agent.unschedule"})
+
 logger = logging.getLogger(__name__)
+
+
+def may_undo(call: Call) -> bool:
+    """Return whether a call may undo earlier work. An adapter's own steps don't, such as one that saves a turn."""
+    if call.step and not call.effect:
+        return is_of_program(call.caller.scope, call.label)
+    return call.does_work or call.label in _UNDOING
 
 
 async def store_failure(call: Call, error: BaseException) -> None:
@@ -122,7 +132,7 @@ def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
 
 
 def _warn_of_undo(scope: Scope, error: Exception) -> None:
-    if cleanup := scope.failures.cleanups(error).get(EFFECT_AFTER):
+    if cleanup := call_after(scope.failures.cleanups(error)):
         pitfalls.warn_once(
             f"a run of agent {scope.run.agent[1]} has called {cleanup} after the error that ended it. If that undid "
             "earlier steps, a continued run still counts them as done. To try a saga again, pass resume=False, or end "
@@ -168,7 +178,7 @@ def cleanup_warnings(label: str, cleanups: Mapping[str, str]) -> Iterator[str]:
     """Yield the warnings for another attempt at a step, given the `Failures.cleanups` of its last error."""
     if step := cleanups.get(FALLBACK_IN):
         yield FALLBACK_WARNING.format(step)
-    if cleanup := cleanups.get(EFFECT_AFTER) or cleanups.get(STEP_AFTER):  # An undo often has no effect key.
+    if cleanup := call_after(cleanups):
         yield (
             f"{label} is tried again, although it has called {cleanup} after its error. If that has undone earlier "
             "steps, they aren't made again, and if it was a fallback, both ways may have taken effect. Check the "

@@ -15,12 +15,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from types import UnionType
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from tallystick._inspection.stacks import is_from_signal_handler
+from tallystick._model.json import JSON
 from tallystick._util.task_cancels import cancels_of
 from tallystick.errors import TallystickError
 from tallystick.runs.notes import Note
@@ -346,6 +347,11 @@ class Failures:
             # A question in an `except` block only waits, so the failure that led to it still holds.
             if not any(failure.is_waiting for failure in self._matching(each)):
                 left += [each.__cause__, each.__context__]
+
+
+def call_after(cleanups: Mapping[str, JSON]) -> str:
+    """Return the name of a call that has followed an error, or "". An undo often has no effect key."""
+    return str(cleanups.get(EFFECT_AFTER) or cleanups.get(STEP_AFTER, ""))
 
 
 def cancels_of_task() -> int:
