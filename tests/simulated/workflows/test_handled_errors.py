@@ -335,6 +335,19 @@ async def test_a_retry_warns_of_an_outcome_that_was_meant_for_other_work(cluster
     assert warning in str((await run.info()).warnings)
 
 
+@simulated()
+async def test_a_strict_retry_is_held_before_an_item_takes_the_call_of_a_later_chunk(cluster, client):
+    async with client.worker(numbers_chunks, strict=True):
+        await has_status(run := await client.agent("a").start(numbers_chunks), "failed")
+        deployed["mended"] = True
+        await run.retry()
+        await is_held(run)
+        await run.resolve("repeat")
+        await has_status(run, "failed")
+    numbers = dict(each for each in happened if isinstance(each, list))
+    assert numbers[0] > max(numbers[1], numbers[2], numbers[3])
+
+
 @tallystick.step(attempts=1)
 async def ship_known(parcel, *, effect_key):
     if parcel or "mended" not in deployed:

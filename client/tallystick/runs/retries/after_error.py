@@ -37,11 +37,6 @@ _STALE: Final = (
     "than the work of the retry. Check what the run has done with it, and whether a cleanup is still to be done. "
     "Calls that mean different things need their own arguments or keys"
 )
-_MIXED_UP: Final = (
-    "a retried run may have mixed up its items: a parallel task has made up for a failed call, and has then got the "
-    "stored outcome of a call of {} that had followed the error. Check whether items have got each other's results or "
-    "have been done twice, and pass each item to its calls as an argument or as their key"
-)
 
 
 class _Seen(NamedTuple):
@@ -129,7 +124,10 @@ class AfterError:
 
     async def own_count(self, call: Call) -> int:
         """Return a count for a call that must leave the next stored one to later work. Otherwise, return 0."""
-        return await self._skipped.own_count(call, self._newest_result_seq) if self._skipped else 0
+        if not self._skipped:
+            return 0
+        count = await self._skipped.own_count(call, self._newest_result_seq)
+        return count or (await self._skipped.own_count_in_task(call) if calling_task() in self._retrying else 0)
 
     def is_of_later_work(self, name: str) -> bool:
         """Return whether the stored call with this name belongs to work that the retry has yet to reach."""
@@ -162,9 +160,6 @@ class AfterError:
                 since = 0  # Only an effect can have made that write necessary again.
             elif self._is_earlier_cleanup(call):
                 since = 0  # The same goes for a cleanup.
-            elif not (is_in_handler or is_value) and self._is_of_other_task(call):
-                self._notes.warn(_MIXED_UP.format(call.label))
-                await self._notes.write()
         else:  # Older workers, plain runs and graphs note nothing.
             is_suspect = is_value or (call.count > 1 and not is_in_handler and is_only_counted(call))
             since = call.stored_seq if is_suspect else math.inf
@@ -179,13 +174,6 @@ class AfterError:
         if error is None or not (is_overtaken and call.does_work) or call.caller.scope.failures.is_replayed(error):
             return False
         return self._notes.follows_retried_failure(call.stored_seq)
-
-    def _is_of_other_task(self, call: Call) -> bool:
-        """A parallel task that makes up for a failed call can't have made the equal calls that followed the error."""
-        if call.label == SLEEP or calling_task() not in self._retrying or not is_only_counted(call):
-            return False
-        has_equals = call.caller.scope.run.replay.origins.has_count(call.digest, 2)
-        return has_equals and self._notes.follows_retried_failure(call.stored_seq)
 
     def _had_other_arguments_after_error(self, call: Call) -> bool:
         has_changed = self._once_given.get(id_of(call.digest, call.count), call.once_given) != call.once_given

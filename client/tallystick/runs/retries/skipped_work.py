@@ -3,8 +3,9 @@
 That work lies in a gap, which begins at the failure. The gap ends at the first later call that had no equal one before
 it, since only the later work makes that call. A stored call belongs to later work, and not to the caller, if:
 
-1. it came after the gap's end, which the code has yet to reach; or
-2. it came before that end, and the code has made another call than that end after it.
+1. it came after the gap's end, which the code has yet to reach;
+2. it came before that end, and the code has made another call than that end after it; or
+3. the caller is a parallel task that has just made up for its failed call, and so can't have made that call before.
 
 Changed code can look the same. So a strict run is held until a person says what the call is, and any other run warns.
 """
@@ -34,6 +35,7 @@ _NOT_OF_ITEMS: Final = READS | {SLEEP, "agent.now"}
 
 _COUNTS_APART: Final = 1_000_000
 """The own calls of each gap are counted from a multiple of this, which no run reaches."""
+_COUNTS_IN_TASKS: Final = _COUNTS_APART // 2
 
 
 @dataclass(slots=True, eq=False)
@@ -61,8 +63,7 @@ class _Gap:
 
     @property
     def decision_key(self) -> str:
-        """That of the decision for all gaps of one failed execution, since a batch can have thousands."""
-        return digest_of(["decision", self.listing.key])
+        return _decision_key(self.listing)
 
 
 class SkippedWork:
@@ -76,8 +77,10 @@ class SkippedWork:
         self.asked: Final[set[str]] = set()
         self._notes, numbers = notes, itertools.count(1)
         self._gaps: list[deque[_Gap]] = []
+        self._listing_of: dict[str, Note] = {}
         for note in listings:
             places = {each: place for place, each in enumerate(note.value["followed"])}
+            self._listing_of |= dict.fromkeys(places, note)
             self._gaps.append(deque(_Gap(next(numbers), note, places, *each) for each in note.value["gaps"]))
 
     async def own_count(self, call: Call, newest_result_seq: float) -> int:
@@ -87,6 +90,19 @@ class SkippedWork:
             if await self._is_own(call, gap):
                 return gap.number * _COUNTS_APART + counts.next(f"{call.digest}/{gap.number}")
         return 0
+
+    async def own_count_in_task(self, call: Call) -> int:
+        """Do the same for a parallel task that has got a result of a retry."""
+        scope, is_of_item = call.caller.scope, call.caller.handling is None and call.label not in _NOT_OF_ITEMS
+        count, replay = scope.counts.lowest_free(call.digest), scope.run.replay
+        listing = self._listing_of.get(id_of(call.digest, count))
+        stored = replay.stored.get(call_name(scope.run.name, call.label, call.digest, count))
+        if not (
+            listing and stored and is_of_item and is_only_counted(call) and replay.origins.has_count(call.digest, 2)
+        ):
+            return 0
+        is_own = await self._repeats(call, stored, _decision_key(listing))
+        return _COUNTS_IN_TASKS + scope.counts.next(f"{call.digest}/tasks") if is_own else 0
 
     def is_early(self, call_id: str, newest_result_seq: float) -> bool:
         """Return whether a stored call came after the end of a gap that the code is in."""
@@ -117,10 +133,14 @@ class SkippedWork:
             await self._doubt_taken(call, gap)
         if not (stored and place > gap.end):
             return False
-        if decided or call.label == SLEEP:  # To sleep again does no harm.
-            return True
-        if decision := await self._decide(call, stored, gap.decision_key, "all such calls of this retry"):
-            self._notes.replace(AFTER_ERROR, gap.decision_key, {"repeats": not decision.keeps}, [decision.hold])
+        return call.label == SLEEP or await self._repeats(call, stored, gap.decision_key)  # To sleep does no harm.
+
+    async def _repeats(self, call: Call, stored: StoredCall, key: str) -> bool:
+        """Return whether a person has said that such calls are new ones."""
+        if decided := self._notes.get(AFTER_ERROR, key):
+            return bool(decided.value["repeats"])
+        if decision := await self._decide(call, stored, key, "all such calls of this retry"):
+            self._notes.replace(AFTER_ERROR, key, {"repeats": not decision.keeps}, [decision.hold])
             await self._notes.write()
         return bool(decision and not decision.keeps)
 
@@ -174,6 +194,11 @@ class SkippedWork:
                 )
                 await self._notes.write()
         return None
+
+
+def _decision_key(listing: Note) -> str:
+    """Return the key of the decision for all gaps of one failed execution, since a batch can have thousands."""
+    return digest_of(["decision", listing.key])
 
 
 def id_of(digest: str, count: int) -> str:
