@@ -12,7 +12,7 @@ from tallystick.runs.identity import RESULT
 from tallystick.runs.notes import FAILURE, Note
 from tallystick.runs.retries.failed_calls import FALLBACK_WARNING, fallback_among
 from tallystick.runs.retries.failures import EFFECT_AFTER, STEP_AFTER, Failure, call_after
-from tallystick.runs.retries.handled_failures import handled_before, read_later_calls
+from tallystick.runs.retries.handled_failures import read_later_calls, unless_handled
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Scope
 from tallystick.workflows.failed_children import FailedChildren
@@ -46,12 +46,11 @@ class Retry:
         if EFFECT_AFTER in fields and (fallbacks := failures.fallbacks(error)):
             self._replay.divergence.note_fallbacks(self._replay.retries, fallbacks)
         if not isinstance(error, GiveUp):
-            repeated = failures.that_ended(as_raised, is_strict=self._replay.divergence.is_strict)
+            ending = failures.that_ended(as_raised, is_strict=self._replay.divergence.is_strict)
             if failures.has_replayed:
                 await read_later_calls(self._scope)
-            handled = handled_before(self._scope, error, repeated)
-            repeated = [each for each in repeated if each not in handled]
-            replaced = failures.replaced(error, by_own_errors=True) | handled
+            repeated = unless_handled(self._scope, error, ending)
+            replaced = failures.replaced(error, by_own_errors=True) | set(ending).difference(repeated)
             self._warn_of_failure(may_repeat_call=not replaced.isdisjoint(repeated))
             if effect := failures.failed_effect_after(repeated):
                 self._replay.notes.warn(

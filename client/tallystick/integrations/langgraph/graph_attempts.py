@@ -10,7 +10,7 @@ from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.identity import READS, WAITS
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.retries.failed_calls import check_next_attempt, cleanup_warnings
-from tallystick.runs.retries.handled_failures import handled_before
+from tallystick.runs.retries.handled_failures import unless_handled
 from tallystick.runs.scope import Action
 from tallystick.workflows.failed_cleanups import check_cancelled_attempt, is_in_loser
 
@@ -35,8 +35,8 @@ def prepare_next_attempt(part: Part, error: BaseException) -> None:
     scope, notes = part.scope, part.scope.run.replay.notes
     is_interrupted = isinstance(error, GraphBubbleUp)
     forgotten = scope.failures.that_ended(error, is_strict=not is_interrupted)
-    handled = set() if is_interrupted else handled_before(scope, error, forgotten)
-    forgotten = [each for each in forgotten if each not in handled]
+    if not is_interrupted:
+        forgotten = unless_handled(scope, error, forgotten)
     if not isinstance(error, Exception):  # A timeout or a cancel may have cut off a fallback.
         forgotten = [each for each in forgotten if not scope.failures.has_work_after(each)]
     elif not is_interrupted:

@@ -17,7 +17,7 @@ from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.identity import CHILD, function_in
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, Note
 from tallystick.runs.retries.failures import FALLBACK_IN, Failure, call_after, only_wraps
-from tallystick.runs.retries.handled_failures import handled_before
+from tallystick.runs.retries.handled_failures import unless_handled
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import EFFECTS
@@ -112,8 +112,7 @@ def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
     """Return the notes to forget after an error has ended a plain run or an attempt. `failures.py` says which."""
     record_end(scope, error)
     forgotten = scope.failures.forgotten_by(error, is_strict=scope.run.replay.divergence.is_strict)
-    handled = handled_before(scope, error, forgotten)
-    forgotten = [each for each in forgotten if each not in handled]
+    forgotten = unless_handled(scope, error, forgotten)
     if scope.failures.is_of_calls(error):
         mark_final(error)  # It may be a copy of the one that was marked.
     elif scope.inside and isinstance(error, Exception):
@@ -144,8 +143,7 @@ def forget_behind_result(scope: Scope) -> None:
     """Let a retry repeat the failed calls of a tool whose error a framework has turned into a result."""
     notes, failures = scope.run.replay.notes, scope.failures
     forgotten = failures.forgotten_by(error := Exception())  # Any error of the tool's own code has this effect.
-    handled = handled_before(scope, error, forgotten)
-    forgotten = [each for each in forgotten if each not in handled]
+    forgotten = unless_handled(scope, error, forgotten)
     failed = [note for failure in forgotten for note in failure.notes]
     has_fallback = fallback_among(failed) or any(map(failures.has_work_after, forgotten))
     if has_fallback and not notes.get(BEGUN, key := _fallback_key(scope)):

@@ -6,25 +6,23 @@ them, and the failed call must not be made beside its fallback when the run is r
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from tallystick.runs.identity import ASK
 from tallystick.runs.retries.failures import Failure, only_wraps
 from tallystick.runs.scope import Scope
 
 
 async def read_later_calls(scope: Scope) -> None:
-    """Prepare for `handled_before`. Call this after the code of a scope has come to a stored failure."""
+    """Prepare for `unless_handled`. Call this after the code of a scope has come to a stored failure."""
     if scope.later_calls is None:
         replay = scope.run.replay
         unasked = [*await replay.divergence.candidates.unasked(scope), *await replay.stored.unasked(scope, ASK)]
         scope.later_calls = [each for each in unasked if not scope.inside or scope.id in each.origin.outer_ids]
 
 
-def handled_before(scope: Scope, error: BaseException, failures: Iterable[Failure]) -> set[Failure]:
-    """Return those of the failures that have to stay, although this error has ended the code of the scope."""
+def unless_handled(scope: Scope, error: BaseException, failures: list[Failure]) -> list[Failure]:
+    """Return the failures without those that have to stay, although this error has ended the code of the scope."""
     if not (replayed := [each for each in failures if each.stored_seq]):
-        return set()
+        return failures
     replay = scope.run.replay
     left = [
         each
@@ -43,4 +41,4 @@ def handled_before(scope: Scope, error: BaseException, failures: Iterable[Failur
             "fallback, so the failed call isn't tried again. Restore the code that handles the error, or start a new "
             "run"
         )
-    return handled
+    return [each for each in failures if each not in handled]
