@@ -67,8 +67,8 @@ def turn_warnings(values: Iterable[Mapping[str, Any]]) -> list[str]:
             turns.setdefault((each["turn"], each["who"]), set()).add(each["tool"])
     return [
         f"{who} stopped after it had asked for {', '.join(sorted(tools))}. Such a call may have taken effect, "
-        "but no later turn gets its result, so a model may ask again. Give the effect a step with once_per. If the "
-        "run has failed, you can also remove the cause and retry it. A retry repeats the calls "
-        "that were unfinished, or in a graph their whole tasks"
+        "but no later turn gets its result, so a model may ask again. If the run has failed, remove the cause and "
+        "retry it, which repeats the calls that were unfinished, or in a graph their whole tasks. To protect later "
+        "runs, give the effect a step with once_per. That changes its effect_key, so deploy it after the retry"
         for (_, who), tools in turns.items()
     ]

@@ -373,8 +373,7 @@ class Execution:
             self._guard_replay()
         if stored.result:  # The run has failed with this, and is retried.
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
-            await self._retry.begin(failure, self.waits.now_unix_ms)
-            await self._forget(failure.get("forget", ()))
+            await self._forget(await self._retry.begin(failure, self.waits.now_unix_ms))
             await self.children.retry(failure)
 
     def _guard_replay(self) -> None:
@@ -454,6 +453,8 @@ class Execution:
 
     async def _failure(self, scope: Scope, error: BaseException) -> JSON:
         record_end(scope, error)
+        if self._stored.has_run_before and not self.cancellation.is_delivered:
+            await self._retry.warn_of_passed_effects()
         for_retry = await self._retry.plan(error, self.cancellation.as_raised(error))
         await self._replay.notes.write()
         raised, frames = error, stored_traceback(error, self._calls.runtime.stored_path)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick.runs.changes.candidates import is_unmarked_effect
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import RESULT
 from tallystick.runs.notes import FAILURE, Note
@@ -17,6 +19,8 @@ from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Scope
 from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.skipped_cleanups import LEFT_TASKS_KEY
+
+_PASSED_KEY: Final = digest_of(["passed effect"])
 
 logger = logging.getLogger(__name__)
 logger.addFilter(lambda _record: not is_dry_run())
@@ -66,24 +70,57 @@ class Retry:
             fields |= await self._children.that_ended(repeated)
         return fields
 
-    async def begin(self, failure: Mapping[str, Any], now_unix_ms: Callable[[], Awaitable[int]]) -> None:
-        """Read the stored error before its notes are forgotten. Only the first execution of a retry still has them."""
-        self._replay.notes.withdraw_warning(LEFT_TASKS_KEY)
-        notes = self._replay.notes.named(failure.get("forget", ()))
+    async def begin(self, failure: Mapping[str, Any], now_unix_ms: Callable[[], Awaitable[int]]) -> list[str]:
+        """Return the notes that a stored error has to forget. Only the first execution of a retry still has them."""
+        for key in (LEFT_TASKS_KEY, _PASSED_KEY):
+            self._replay.notes.withdraw_warning(key)
+        notes = self._replay.notes.named(names := failure.get("forget", ()))
         if failure.get(EFFECT_AFTER) or STEP_AFTER not in failure:
             self._replay.divergence.note_retry_after_cleanup(self._replay.retries)
         if "children" not in failure and any(note.value.get("step") == RESULT for note in notes):
             self._children.unlisted_until_ms = await now_unix_ms()
-        if not (seqs := sorted(note.seq for note in notes if note.kind == FAILURE)):
-            return
-        if cleanup := call_after(failure):  # `Agent.run` retries without `RunHandle.retry`.
+        if STEP_AFTER not in failure:
+            notes = self._after_last_effect(notes) if len(notes) == len(set(names)) else []
+        if any(note.kind == FAILURE for note in notes) and (cleanup := call_after(failure)):
+            # `Agent.run` retries without `RunHandle.retry`.
             text = "run %s is retried, and had called %s after its error. If that undid earlier steps, they stay undone"
             logger.warning(text, self._run_id, cleanup)
-        is_of_older_worker = STEP_AFTER not in failure
-        if is_of_older_worker and any(seqs[0] < each.seq < seqs[-1] for each in self._replay.stored.by_name.values()):
+        return [note.name for note in notes]
+
+    def _after_last_effect(self, notes: list[Note]) -> list[Note]:
+        """An older worker lists all errors of a chain, also those whose fallbacks have had an effect."""
+        stored, seqs = self._replay.stored, sorted(note.seq for note in notes if note.kind == FAILURE)
+        between = [
+            each
+            for each in (*stored.by_name.values(), *stored.lasting.values())
+            if seqs and seqs[0] < each.seq < seqs[-1]
+        ]
+        effect_seq = max((each.seq for each in between if each.lasting or is_unmarked_effect(each)), default=0)
+        if effect_seq:
+            logger.warning(
+                "run %s has failed on a worker of an older version, and has made an effect between its errors. That "
+                "may have been a fallback, so this retry keeps the errors before it. If the run fails with one of "
+                "them, retry it once more",
+                self._run_id,
+            )
+        kept = [note for note in notes if note.kind == FAILURE and note.seq < effect_seq]
+        if any(each.seq > seqs[len(kept)] for each in between):
             self._replay.notes.warn(
                 "a run that has failed on a worker of an older version repeats several failed calls in its retry. If "
                 "one of them was the fallback for another, check whether both have happened"
+            )
+        return [note for note in notes if note not in kept]
+
+    async def warn_of_passed_effects(self) -> None:
+        """For a run that fails, warn if its code has asked for a later call without asking for a stored effect."""
+        replay, candidates = self._replay, self._replay.divergence.candidates
+        passed = [each for each in await candidates.unasked(self._scope) if each.seq < replay.stored.asked_seq]
+        passed = [each for each in passed if not replay.notes.follows_retried_failure(each.seq)]
+        if effects := await candidates.unasked_effects(passed, self._scope, with_unmarked=False):
+            replay.notes.warn(
+                f"a run of agent {self._scope.run.agent[1]} has passed over its stored call of {effects[0].label}, and "
+                "has then failed. If another call has taken its place, that effect has happened twice",
+                _PASSED_KEY,
             )
 
     def _to_forget(self, error: BaseException, repeated: list[Failure], replaced: set[Failure]) -> list[Note]:

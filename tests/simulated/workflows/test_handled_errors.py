@@ -6,6 +6,8 @@ from contextlib import suppress
 import pytest
 
 import tallystick
+from tallystick.runs.notes import FAILURE
+from tallystick.workflows.retry import Retry
 from tests.simulated.workflows.harness import happened, has_status, note, simulated
 from tests.simulated.workflows.test_deploys import is_held
 
@@ -372,3 +374,28 @@ async def skips_unknown_parcels(agent):
 async def test_the_handler_of_another_item_is_no_skipped_cleanup(cluster, client, caplog):
     assert await retried(client, skips_unknown_parcels) == ["unknown 1"]
     assert "still to be done" not in caplog.text
+
+
+@tallystick.workflow
+async def falls_back_and_ships(agent):
+    try:
+        await card()
+    except ConnectionError:
+        await debit()
+        await express(1)
+
+
+@simulated()
+async def test_a_run_that_has_failed_on_an_older_worker_stays_in_its_fallback(cluster, client, monkeypatch):
+    async def as_older_worker(self, *_errors):
+        return {"forget": [each.name for each in self._replay.notes.of_kind(FAILURE)]}
+
+    async with client.worker(falls_back_and_ships):
+        with monkeypatch.context() as older:
+            older.setattr(Retry, "plan", as_older_worker)
+            await has_status(run := await client.agent("a").start(falls_back_and_ships), "failed")
+        deployed["mended"] = True
+        await run.retry()
+        await run.result(timeout_s=60)
+    assert "card" not in happened
+    assert happened.count("debit") == 1

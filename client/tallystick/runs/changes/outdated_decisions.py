@@ -21,6 +21,7 @@ from tallystick._model.digests import digest_of
 from tallystick.runs.changes.candidates import ADDRESSED, OF_ADAPTERS, is_of_program, is_unmarked_effect
 from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.changes.lost_questions import SkippedQuestions
+from tallystick.runs.changes.moved_effects import MovedEffects
 from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement
 from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, RESULT, RESULTS, WAIT_FOR, function_in, stored_label
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, REPLACED, WAIT, Note
@@ -48,6 +49,7 @@ class OutdatedDecisions:
     def __init__(self, replay: Replay) -> None:
         self._replay, self._stored, self._notes = replay, replay.stored, replay.notes
         self._steps, self._skipped = replay.replaced_steps, SkippedQuestions(replay.notes)
+        self.moved: Final = MovedEffects(replay)
         self._effects: list[StoredCall] = []
         """The stored effects that the code has asked for since a step may have been replaced."""
         self._seqs_after_output: list[int] = []
@@ -147,6 +149,7 @@ class OutdatedDecisions:
             await self._check_after_changes(call, root)
         if not (call.is_kept or divergence.has_noted(call)):
             await self._check_fallbacks(call, root)
+            await self._check_moved(call)
             await self._replay.added_effects.effect_begins(call)
 
     async def _check_fallbacks(self, call: Call, root: Scope) -> None:
@@ -171,6 +174,16 @@ class OutdatedDecisions:
                 f"{call.label} {_passing(effects[0])}"
             )
             await self._stop(call, effects[0], problem, [each.id for each in effects])
+
+    async def _check_moved(self, call: Call) -> None:
+        """Hold a strict run before an effect that may replace one of another form. Others warn at their end."""
+
+        async def moved() -> list[StoredCall]:
+            return self._not_accepted(await self.moved.replaced_by(call))
+
+        may_hold = self._replay.control and self._replay.divergence.is_strict and not self._replay.before_cancel
+        if may_hold and (effects := await self._after_other_tasks(moved)):
+            await self._stop(call, effects[0], f"it calls {call.label} {_passing(effects[0])}", [effects[0].id])
 
     async def check_target(self, call: Call) -> None:
         """Before a new call of `ACTS_ON_OTHERS`, hold the run or warn if it rests on a step that has changed."""

@@ -171,7 +171,8 @@ class AfterError:
         """Return whether a new error leads to a call that the retried one had led to, after a further effect."""
         error = call.caller.handling
         is_overtaken = max(self._listings[0].seq, call.stored_seq) < self._newest_effect_seq
-        if error is None or not (is_overtaken and call.does_work) or call.caller.scope.failures.is_replayed(error):
+        is_cleanup = call.does_work and not call.label.startswith("session/")  # An adapter's own calls need no check.
+        if error is None or not (is_overtaken and is_cleanup) or call.caller.scope.failures.is_replayed(error):
             return False
         return self._notes.follows_retried_failure(call.stored_seq)
 

@@ -1,0 +1,54 @@
+"""Find a stored effect that changed code may be making again in another form, as in a child run or an agent's tool.
+
+Steps, writes, children and turns don't find each other's stored calls. So a new effect counts as a possible repeat if
+the run had made an effect of another of these forms at the same place.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal
+
+from tallystick.runs.changes.candidates import OF_ADAPTERS, is_of_program
+from tallystick.runs.identity import CHILD, WAITS, function_in
+from tallystick.runs.scope import Scope
+from tallystick.runs.stored_calls import StoredCall
+
+if TYPE_CHECKING:
+    from tallystick.runs.call import Call
+    from tallystick.runs.replay import Replay
+
+
+class MovedEffects:
+    """Searches the stored calls that one execution of a workflow has yet to come to."""
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay = replay
+        self._is_past_effects = False
+
+    async def replaced_by(self, call: Call) -> list[StoredCall]:
+        """Return the stored effect at the place of a new one if it has another form, or an empty list."""
+        replay, root = self._replay, call.caller.scope.chain[0]
+        if self._is_past_effects or replay.divergence.mix_ups.has_waited or call.caller.handling is not None:
+            return []
+        candidates = replay.divergence.candidates
+        ahead = [each for each in await candidates.unasked(root) if each.seq > replay.stored.asked_seq]
+        ahead = [each for each in ahead if not replay.notes.follows_retried_failure(each.seq)]
+        effects = set(await candidates.unasked_effects(ahead, root, with_unmarked=True))
+        self._is_past_effects = not effects
+        forms = [_form(root, function_in(each.inside)) for each in call.caller.scope.chain[1:]]
+        form = "turn" if "turn" in forms else _form(root, call.label)
+        for each in sorted(ahead, key=lambda each: each.seq):
+            if each in effects:
+                return [] if _form(root, each.label) == form else [each]
+            # A turn begins with calls that are no effects, and a child may have taken over several steps.
+            if each.label in WAITS or not (form == "child" or _form(root, each.label) == "turn"):
+                break
+        return []
+
+
+def _form(root: Scope, label: str) -> Literal["step", "write", "child", "turn"]:
+    if label in ("agent.start", "agent.run") or label.startswith(CHILD):
+        return "child"
+    if label.startswith((*OF_ADAPTERS, "graph.")):
+        return "turn"
+    return "step" if is_of_program(root, label) else "write"

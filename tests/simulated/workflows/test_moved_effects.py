@@ -1,0 +1,98 @@
+"""A deploy that gives an effect another form, such as a child run, doesn't repeat it unnoticed."""
+
+import itertools
+
+import pytest
+
+import tallystick
+from tallystick import ops
+from tests.simulated.workflows.harness import happened, has_status, note, simulated
+from tests.simulated.workflows.test_deploys import is_held
+
+pytestmark = pytest.mark.slow
+
+FORMS = ["step", "once", "write", "child"]
+deployed = {}
+
+
+@tallystick.step
+async def pay(*, effect_key):
+    happened.append("paid")
+
+
+@tallystick.step(name="pay-once", once_per="order")
+async def pay_once(order, *, effect_key):
+    happened.append("paid")
+
+
+@tallystick.workflow
+async def pays(agent):
+    await pay_once(7)
+
+
+@tallystick.workflow
+async def ticket(agent):
+    for form in deployed["forms"]:
+        match form:
+            case "step":
+                await pay()
+            case "once":
+                await pay_once(7)
+            case "write":
+                await agent.append(ops.increment("/paid", 1))
+            case "child":
+                await (await agent.client.agent("order").start(pays)).result()
+            case _:
+                await note(form)
+    if await agent.receive() == "fail":
+        raise LookupError
+    await agent.receive()
+
+
+async def after_deploy(cluster, client, old, new, message="go on"):
+    deployed["forms"] = old
+    run = await client.agent("a").start(ticket)
+    await cluster.sleep(60)
+    deployed["forms"] = new
+    await client.agent("a").send(message)
+    return run
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        *(([old], [new]) for old, new in itertools.permutations(FORMS, 2) if {old, new} != {"step", "once"}),
+        (["draft", "once"], ["child"]),
+    ],
+)
+@simulated()
+async def test_a_strict_run_is_held_before_the_new_form(cluster, client, old, new):
+    async with client.worker(ticket, pays, strict=True):
+        run = await after_deploy(cluster, client, old, new)
+        assert "without having asked for its stored call" in (await is_held(run)).detail
+        assert happened.count("paid") == ("write" not in old)
+        (checked,) = await client.check_runs(ticket)
+        assert not checked.is_safe
+        await run.resolve("repeat")
+        await client.agent("a").send("end")
+        await run.result(timeout_s=60)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(["draft", "write"], ["step", "draft", "write"]), (["step"], ["step", "child"])]
+)
+@simulated()
+async def test_an_effect_can_be_added_at_another_place(cluster, client, old, new):
+    async with client.worker(ticket, pays, strict=True):
+        run = await after_deploy(cluster, client, old, new)
+        await client.agent("a").send("end")
+        await run.result(timeout_s=60)
+    assert (await run.info()).warnings == ()
+
+
+@simulated()
+async def test_a_run_that_is_not_strict_warns_even_if_it_fails(cluster, client):
+    async with client.worker(ticket, pays):
+        run = await after_deploy(cluster, client, ["once", "mail"], ["child", "mail"], "fail")
+        await has_status(run, "failed")
+    assert "passed over its stored call of pay-once" in str((await run.info()).warnings)
