@@ -71,7 +71,7 @@ async def test_a_strict_run_is_held_before_the_new_form(cluster, client, old, ne
         run = await after_deploy(cluster, client, old, new)
         assert "without having asked for its stored call" in (await is_held(run)).detail
         assert happened.count("paid") == ("write" not in old)
-        (checked,) = await client.check_runs(ticket)
+        (checked,) = await client.check_runs(ticket, strict=True)
         assert not checked.is_safe
         await run.resolve("repeat")
         await client.agent("a").send("end")

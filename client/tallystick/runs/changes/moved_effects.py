@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class MovedEffects:
-    """Searches the stored calls that one execution of a workflow has yet to come to."""
+    """Searches the stored calls that one execution of a strict run has yet to come to."""
 
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
@@ -28,6 +28,9 @@ class MovedEffects:
     async def replaced_by(self, call: Call) -> list[StoredCall]:
         """Return the stored effect at the place of a new one if it has another form, or an empty list."""
         replay, root = self._replay, call.caller.scope.chain[0]
+        may_hold = replay.control and replay.divergence.is_strict and not replay.before_cancel
+        if not may_hold:
+            return []
         if self._is_past_effects or replay.divergence.mix_ups.has_waited or call.caller.handling is not None:
             return []
         candidates = replay.divergence.candidates

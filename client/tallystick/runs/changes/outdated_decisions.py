@@ -181,8 +181,7 @@ class OutdatedDecisions:
         async def moved() -> list[StoredCall]:
             return self._not_accepted(await self.moved.replaced_by(call))
 
-        may_hold = self._replay.control and self._replay.divergence.is_strict and not self._replay.before_cancel
-        if may_hold and (effects := await self._after_other_tasks(moved)):
+        if effects := await self._after_other_tasks(moved):
             await self._stop(call, effects[0], f"it calls {call.label} {_passing(effects[0])}", [effects[0].id])
 
     async def check_target(self, call: Call) -> None:
