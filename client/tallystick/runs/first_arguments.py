@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Final
 
 from tallystick._model.json import JSON
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
 from tallystick.runs.log import StoredStep
+from tallystick.runs.previews import preview_of
+from tallystick.runs.questions import BEFORE_RETRY
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.step_function import StepCall
-
-_BEFORE_RETRY: Final = (
-    "The call had other arguments before the run was retried, and has no result. Look up its effect_key at the "
-    "service. If you answer yes, it is repeated with the earlier arguments to get its result. If you answer no, it is "
-    "made with the new ones"
-)
-"""A worker refuses a stored question that differs from its own, so this text must stay."""
 
 
 def has_other_arguments(found: StoredStep, step_call: StepCall) -> bool:
@@ -27,14 +21,25 @@ def has_other_arguments(found: StoredStep, step_call: StepCall) -> bool:
 
 
 async def make_identified(replay: Replay, asking: Asking, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
-    """Run a step with `identified_by`. After a retry, which may follow a correction, a strict run asks a person."""
+    """Run a step that has `identified_by` and an effect key."""
     if call.name in replay.stored.by_name:
         call.found = await replay.log.find(call.name)
-    if (found := call.found) and replay.divergence.is_strict and replay.retries:
-        is_doubtful = replay.notes.precedes_retry(found.begun_seq) and has_other_arguments(found, step_call)
-        if is_doubtful and not await asking.has_happened(call, str(found.attempt), _BEFORE_RETRY):
-            call.found = replace(found, arguments=None)
+    await ask_after_retry(replay, asking, call, step_call)
     return await make_with_first_arguments(replay, call, step_call, invoke)
+
+
+async def ask_after_retry(replay: Replay, asking: Asking, call: Call, step_call: StepCall) -> None:
+    """A retry may follow a correction, so a strict run uses the earlier arguments only if a person says so."""
+    found, is_retried = call.found, replay.divergence.is_strict and replay.retries
+    if found and is_retried and replay.notes.precedes_retry(found.begun_seq) and has_other_arguments(found, step_call):
+        identity = preview_of(step_call.identity, None) if call.step else ""
+        why = (  # A worker refuses a stored question that differs from its own, so this text must stay.
+            f"{BEFORE_RETRY}. Look up its effect_key {found.effect_key}{identity and f' ({identity})'} at the service. "
+            "If you answer yes, it is repeated with the earlier arguments to get its result. If you answer no, it is "
+            "made with the new ones"
+        )
+        if not await asking.has_happened(call, str(found.attempt), why):
+            call.found = replace(found, arguments=None)
 
 
 async def make_with_first_arguments(replay: Replay, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:

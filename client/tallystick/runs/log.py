@@ -63,6 +63,7 @@ class StoredStep:
         ended_seq: where it was completed; 0 if that is not known.
         has_refused_change: it is completed, but its change of the state is still to be made.
         attempt, begun_seq: the number of the last attempt at a step that isn't completed, and where it began.
+        effect_key: that of such a step.
     """
 
     is_completed: bool
@@ -72,6 +73,7 @@ class StoredStep:
     has_refused_change: bool = False
     attempt: int = 0
     begun_seq: int = 0
+    effect_key: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -412,7 +414,13 @@ class AgentLog:
         if step.error is not None and (step.error == NOT_BEGUN or step.error.type == GiveUp.__name__):
             return None
         arguments = await self._arguments.read(name, step.begun_seq)
-        return StoredStep(is_completed=False, arguments=arguments, attempt=step.attempt, begun_seq=step.begun_seq)
+        return StoredStep(
+            is_completed=False,
+            arguments=arguments,
+            attempt=step.attempt,
+            begun_seq=step.begun_seq,
+            effect_key=step.effect_key,
+        )
 
     async def _store_again(self, name: str, result: JSON, cause: str) -> JSON:
         return await self.agent.step(name, returning(result), on_ambiguous="retry", on_failed="retry", cause=cause)

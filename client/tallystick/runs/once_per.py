@@ -15,7 +15,7 @@ from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
-from tallystick.runs.first_arguments import has_other_arguments, make_with_first_arguments
+from tallystick.runs.first_arguments import ask_after_retry, has_other_arguments, make_with_first_arguments
 from tallystick.runs.hidden_fields import marks_with_subclass_fields, secrets_hash
 from tallystick.runs.identity import STEP, function_name
 from tallystick.runs.log import StoredStep, returning
@@ -119,6 +119,8 @@ class OnceSteps:
                 self._adopted.add(call.name)  # Its next attempts are this run's own, as a replay would find.
             else:
                 call.found = replace(found, arguments=None)
+        elif call.name not in self._adopted:
+            await ask_after_retry(self._replay, self._asking, call, step_call)
         return await make_with_first_arguments(self._replay, call, step_call, invoke)
 
     def _is_others(self, name: str, found: StoredStep, step_call: StepCall) -> bool:

@@ -51,6 +51,9 @@ QUESTION_BYTES: Final = 256 * 1024
 _TRUTH_VALUES: Final = {"yes": "true", "no": "false"}
 _REGEX_BYTES: Final = 1024 * 1024
 
+BEFORE_RETRY: Final = "The call had other arguments before the run was retried, and has no result"
+"""With this, `Asking.has_happened` explains its question about a retried call."""
+
 ID_CHARS: Final = 150
 """Maximum length of the id of a question."""
 
@@ -145,7 +148,9 @@ def is_asked_by_tallystick(question: Question) -> bool:
     if is_hold(question.id):
         return True
     text = question.value
-    return isinstance(text, str) and text.startswith("Did ") and f" happen? step '{ONCE}" in text.replace('"', "'")
+    if not (isinstance(text, str) and text.startswith("Did ")):
+        return False
+    return f" happen? step '{ONCE}" in text.replace('"', "'") or f" happen? {BEFORE_RETRY}" in text
 
 
 def schema_of(schema: Mapping[str, JSONLike] | type | None) -> JSON:

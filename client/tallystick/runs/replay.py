@@ -107,6 +107,12 @@ Invoke: TypeAlias = "Callable[[StepCall, Scope, Mapping[str, object]], Awaitable
 _OUTER_STEPS: Final = 24
 """The origin of a call names this many of the steps around it, from the outside in. It must fit into 1 KiB."""
 
+_KEY_FOR_OTHER_ARGUMENTS: Final = (
+    "{} is repeated with its effect_key, but with other arguments. If the service already knows that key, it may "
+    "ignore them, so check which call it has accepted. If the step takes effect_key as a parameter, it is repeated "
+    "with its first arguments"
+)
+
 logger = logging.getLogger(__name__)
 
 
@@ -284,6 +290,8 @@ class Replay:
         try:
             with nullcontext() if call.once_per is None else marking(call):
                 result = await make(call)
+            if self.permits:
+                await self.permits.check_outcome(call)
         except BaseException as error:
             await self.end(call, error)
             raise
@@ -372,7 +380,7 @@ class Replay:
                 self.made_labels.add(stored_label(call.label))
                 return
             if self.permits:
-                self.permits.call_is_replayed(call)
+                await self.permits.check_outcome(call)
             if call.failure is not None and not call.contestants and not call.is_question:
                 scope.failures.on_their_way[call.failure.name] = call.failure
             if not call.caller.is_thread or (scope.run.is_async_workflow and not scope.inside):
@@ -514,7 +522,7 @@ class Replay:
             outer_done = f"{step.made_for}/{step.site}/{step.within}"
         place = caller.made_for, site, call.module, self._module, caller.within, outer
         effect = call.effect, call.identified_by, call.identity, outer_done
-        in_handler = "1" if call.effect and caller.handling is not None else ""
+        in_handler = "1" if (call.effect or call.given) and caller.handling is not None else ""
         inputs = call.given, call.tool_input, call.step.step.turn_input if call.step else ""
         origin = Origin(*place, *effect, call.classes, self._classes, in_handler, *inputs, caller.left, call.owner)
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
@@ -641,6 +649,8 @@ class Replay:
             inner.effect_key = effect_key if step.takes_key or step.once_per else ""
             if not call.effect and step.identified_by is None:
                 inner.on_key_read = partial(self._key_was_read, call)
+            elif await self._has_changed_since_begin(call):
+                inner.on_key_read = partial(scope.run.warn, _KEY_FOR_OTHER_ARGUMENTS.format(call.label))
             result = await self._call_function(call, inner, partial(function, inner, filled))
             if self.reads_key(call.label):
                 await self._store_key_reader(call.label)
@@ -741,6 +751,11 @@ class Replay:
         if not (self.control and self.reads_key(call.label)) or call.effect or call.has_outcome:
             return False
         return not ((stored := self.stored.get(call.name)) and stored.seq)
+
+    async def _has_changed_since_begin(self, call: Call) -> bool:
+        """Return whether a step with `identified_by` but no stored arguments was begun with other ones."""
+        stored = self.stored.by_name.get(call.name) if call.given and not call.effect else None
+        return bool(stored and stored.step and await self.divergence.mix_ups.has_other_arguments(call, stored))
 
     def _key_was_read(self, call: Call) -> None:
         """The note is written beside the running step, since that may never end."""

@@ -26,7 +26,7 @@ from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.run import on_loop, recorded
 from tallystick.runs.scope import CURRENT
-from tallystick.v1 import common_pb2, workflow_pb2
+from tallystick.v1 import common_pb2, permit_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments, without_details
 from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.decorator import Workflow
@@ -374,12 +374,23 @@ class RunHandle(Generic[ResultT]):
                 each.cancel()
         return await self._outcome(run)
 
+    async def _holder_ahead(self, run: workflow_pb2.RunInfo) -> permit_pb2.ListedPermit | None:
+        """Return a run that has the permit for which this one waits. A block keeps its permit after a crash."""
+        from tallystick.runs.limits.permits import first_holder_ahead
+
+        has_begun = run.status in (workflow_pb2.RUN_STATUS_RUNNING, workflow_pb2.RUN_STATUS_WAITING)
+        with suppress(TallystickError):  # Older nodes have no permits.
+            return await first_holder_ahead(self._store.calls, self._store.ref(run.agent)) if has_begun else None
+        return None
+
     async def _warn_if_unserved(self) -> None:
         """Look whether the run or the first one that holds it up lacks a worker."""
         with suppress(TallystickError):
             found = await self._store.get(self._agent, self._id, is_brief=True)
             for awaited in found.run.awaited[:1]:
                 found = await self._store.get(awaited.agent, awaited.id, is_brief=True)
+            if holder := await self._holder_ahead(found.run):
+                found = await self._store.get(holder.agent, holder.run, is_brief=True)
             if found.run.behind:
                 found = await self._store.get(found.run.agent, found.run.behind, is_brief=True)
             if is_unserved(found.run, found.now_unix_ms) and not found.is_paused:

@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 
 import tallystick
+from tallystick.runs.questions import is_asked_by_tallystick
 from tests.simulated.workflows.harness import happened, has_status, note, simulated
 from tests.simulated.workflows.test_deploys import is_held
 
@@ -37,10 +38,14 @@ async def warnings_of(run):
     return " ".join((await run.info()).warnings)
 
 
-@tallystick.step(identified_by="order", attempts=1)
-async def pay(order, amount, *, effect_key):
+async def transfer(order, amount, *, effect_key):
+    world["key"] = effect_key
     check_service()
     happened.append(amount)
+
+
+pay = tallystick.step(identified_by="order", attempts=1)(transfer)
+pay_once = tallystick.step(name="transfer-once", once_per="order", attempts=1)(transfer)
 
 
 @tallystick.step
@@ -49,24 +54,26 @@ async def pay_inside():
 
 
 @tallystick.workflow
-async def refund(agent, is_inside=False):
-    await (pay_inside() if is_inside else pay(7, world["amount"]))
+async def refund(agent, way="identified"):
+    await (pay_inside() if way == "inside" else (pay_once if way == "once" else pay)(7, world["amount"]))
     await agent.sleep(60)
+    await withdraw()
 
 
-@pytest.mark.parametrize("is_inside", [False, True])
+@pytest.mark.parametrize("way", ["identified", "inside", "once"])
 @pytest.mark.parametrize(("has_happened", "paid"), [(False, 40), (True, 4000)])
 @simulated()
-async def test_a_strict_retry_asks_before_it_uses_the_earlier_arguments(cluster, client, is_inside, has_happened, paid):
+async def test_a_strict_retry_asks_before_it_uses_the_earlier_arguments(cluster, client, way, has_happened, paid):
     async with client.worker(refund, strict=True):
-        run = await failed_and_retried(client, refund, is_inside, amount=40)
+        run = await failed_and_retried(client, refund, way, amount=40)
         await cluster.sleep(60)
         (question,) = [each async for each in client.questions()]
-        assert "pay happen?" in question.value
+        assert is_asked_by_tallystick(question)  # A customer must not answer it.
+        assert world["key"] in question.value
         assert happened == []
         await client.answer(question, has_happened)
-        assert ("arguments of its unfinished call" in await warnings_of(run)) == has_happened
-    assert happened == [paid]
+        assert bool(await warnings_of(run)) == has_happened
+    assert happened == [paid, "withdrawn"]
 
 
 @pytest.mark.parametrize(("strict", "amount"), [(False, 40), (False, 4000), (True, 4000)])
@@ -75,12 +82,55 @@ async def test_other_retries_warn_if_the_arguments_have_changed(cluster, client,
     async with client.worker(refund, strict=strict):
         run = await failed_and_retried(client, refund, amount=amount)
         assert ("arguments of its unfinished call" in await warnings_of(run)) == (amount != 4000)
-    assert happened == [4000]
+    assert happened == [4000, "withdrawn"]
+
+
+@tallystick.step(identified_by="order", attempts=1)
+async def pay_with_read_key(order, amount):
+    await transfer(order, amount, effect_key=tallystick.current_run().effect_key)
+
+
+@tallystick.workflow(strict=True)
+async def refund_with_read_key(agent):
+    await pay_with_read_key(7, world["amount"])
+
+
+@pytest.mark.parametrize("amount", [40, 4000])
+@simulated()
+async def test_a_step_that_reads_its_key_warns_if_its_arguments_have_changed(cluster, client, amount):
+    async with client.worker(refund_with_read_key):
+        run = await failed_and_retried(client, refund_with_read_key, amount=amount)
+        assert ("but with other arguments" in await warnings_of(run)) == (amount != 4000)
+
+
+@tallystick.step(identified_by="order")
+async def set_status(order, status): ...
+
+
+@tallystick.workflow
+async def ships(agent):
+    try:
+        await fails()
+    except ConnectionError:
+        await set_status(7, "failed")
+        raise
+    await set_status(7, "shipped")
+
+
+@simulated()
+async def test_a_retry_warns_if_a_step_without_a_key_gets_the_result_of_its_handler(cluster, client):
+    async with client.worker(ships):
+        assert "with its new arguments" in await warnings_of(await failed_and_retried(client, ships))
 
 
 @tallystick.step
 async def balance():
     return 100
+
+
+@tallystick.step(name="draw-number", once_per="order")
+async def draw_number(order, *, effect_key):
+    return 1
 
 
 @tallystick.step(attempts=1)
@@ -92,7 +142,7 @@ async def withdraw(*, effect_key):
 async def pay_out(agent, way):
     async with agent.limit(POOL if way == "pool" else MUTEX):
         if way != "no read":
-            await balance()
+            await (draw_number(7) if way == "once" else balance())
         await withdraw()
 
 
@@ -101,21 +151,27 @@ async def pay_out_inside():
     await pay_out(world["agent"], "inside")
 
 
+@tallystick.step(limit=MUTEX)
+async def pay_out_under_limit():
+    await balance()
+    await withdraw()
+
+
 @tallystick.workflow
 async def payout(agent, way):
     world["agent"] = agent
-    await (pay_out_inside() if way == "inside" else pay_out(agent, way))
+    await {"inside": pay_out_inside, "step": pay_out_under_limit}.get(way, lambda: pay_out(agent, way))()
     await agent.sleep(60)
 
 
-@pytest.mark.parametrize("way", ["read", "inside"])
+@pytest.mark.parametrize("way", ["read", "once", "inside", "step"])
 @pytest.mark.parametrize("goes_on", [False, True])
 @simulated()
 async def test_a_strict_retry_is_held_in_a_mutex_that_it_has_given_up(cluster, client, way, goes_on):
     async with client.worker(payout, strict=True):
         run = await failed_and_retried(client, payout, way)
         assert "has given up that mutex" in (await is_held(run)).detail
-        assert [each async for each in client.permits(MUTEX)] == [] or way == "inside"
+        assert [each async for each in client.permits(MUTEX)] == []
         if goes_on:
             await run.resolve("repeat")
             assert await warnings_of(run) == ""
@@ -132,6 +188,60 @@ async def test_other_retries_in_a_mutex_warn_if_they_use_an_earlier_outcome(clus
         run = await failed_and_retried(client, payout, way)
         assert ("has given up that mutex" in await warnings_of(run)) == (not strict)
     assert happened == ["withdrawn"]
+
+
+@tallystick.step
+async def reads_and_fails_once():
+    await balance()
+    if world.pop("is_down", False):
+        raise ConnectionError
+
+
+@tallystick.step(limit=MUTEX)
+async def is_repeated():
+    await balance()
+    if world.pop("is_down", False):
+        raise ConnectionError
+
+
+@tallystick.step(limit=MUTEX)
+async def keeps_its_permit():
+    await reads_and_fails_once()
+
+
+@tallystick.workflow(strict=True)
+async def attempts(agent, keeps_permit):
+    await (keeps_its_permit() if keeps_permit else is_repeated())
+
+
+@pytest.mark.parametrize("keeps_permit", [False, True])
+@simulated()
+async def test_an_attempt_under_a_new_permit_warns_of_a_stored_outcome(cluster, client, keeps_permit):
+    async with client.worker(attempts):
+        run = await client.agent("a").start(attempts, keeps_permit)
+        assert ("has given up that mutex" in await warnings_of(run)) != keeps_permit
+
+
+@tallystick.workflow
+async def stays_in_mutex(agent):
+    async with agent.limit(MUTEX):
+        await agent.receive()
+
+
+@tallystick.workflow
+async def needs_mutex(agent):
+    async with agent.limit(MUTEX):
+        await note("entered")
+
+
+@simulated()
+async def test_a_caller_hears_that_the_holder_of_its_mutex_has_no_worker(cluster, client, caplog):
+    async with client.worker(stays_in_mutex):
+        await has_status(await client.agent("a").start(stays_in_mutex), "waiting")
+    await client.agent("a").send("go on")
+    with suppress(TimeoutError):
+        await asyncio.wait_for(client.agent("b").run(needs_mutex), 60)
+    assert "a run of workflow stays_in_mutex is waited for, but no worker" in caplog.text
 
 
 @tallystick.step(attempts=1)

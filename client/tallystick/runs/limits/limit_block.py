@@ -128,7 +128,7 @@ class LimitBlock:
             if call.has_outcome:
                 await find()
             is_lost = call.has_outcome and not permit.is_held and permit.cleanup_tasks is None
-            permit.may_have_lost_mutex = permit.limit.concurrency == 1 and (is_lost or bool(inside))
+            permit.is_new = is_lost or bool(inside)
         except BaseException:
             permits.release(permit)
             raise

@@ -41,6 +41,7 @@ from tallystick.runs.retry import refused_by_older_nodes
 from tallystick.runs.scope import INLINE_CALL, Scope, outside_runs
 from tallystick.runs.threads import end_of
 from tallystick.v1 import permit_pb2 as pb
+from tallystick.v1.common_pb2 import AgentRef
 
 if TYPE_CHECKING:
     from tallystick.runs.call import Call
@@ -81,8 +82,9 @@ class Permit:
         workers: for a block, the attempts that have begun in it and their threads, as long as they are at work.
         deadline: frees the permit of a block that was left, if its workers take too long.
         cleanup_tasks: for a block that was added around cancelled work, the tasks that its cleanup has started.
-        may_have_lost_mutex: it is for a block with a concurrency of 1, and no earlier execution has left it its permit.
-        outdated: the label of a stored outcome that such a block has got, until its next new call has been checked.
+        is_new: False for a workflow's block that has never lost its permit.
+        outcomes, outdated: for `lost_mutex.py`, the labels of the calls that have ended under it, by their names; and
+            that of a stored one, until the block's next call has been checked.
     """
 
     owner: Permits
@@ -108,7 +110,8 @@ class Permit:
     workers: set[object] = field(default_factory=set)
     deadline: asyncio.TimerHandle | None = None
     cleanup_tasks: WeakSet[asyncio.Task[Any]] | None = None
-    may_have_lost_mutex: bool = False
+    is_new: bool = True
+    outcomes: dict[str, str] = field(default_factory=dict)
     outdated: str = ""
 
     @property
@@ -233,13 +236,18 @@ class Permits:
         block.workers.clear()
         self.release(block)
 
-    def call_is_replayed(self, call: Call) -> None:
-        """Record that the code in the blocks around a call gets a stored outcome."""
-        lost_mutex.record_stored_outcome(call)
+    async def check_outcome(self, call: Call) -> None:
+        """Check a call whose outcome the code under these permits is about to get."""
+        await lost_mutex.check_outcome(call, self._mutexes_around(call))
+
+    def _mutexes_around(self, call: Call) -> list[Permit]:
+        # The permits of a graph's tools are known only by their scopes.
+        around = [*AROUND.get(), *filter(None, (self._taken.get(each.inside) for each in call.caller.scope.chain))]
+        return [each for each in around if each.owner is self and each.limit.concurrency == 1 and not each.is_over]
 
     async def take_for_blocks(self, call: Call) -> None:
         """Before a new call, take the permits of the blocks that the replay has entered without them."""
-        await lost_mutex.check_new_call(call)
+        await lost_mutex.check_new_call(call, self._mutexes_around(call))
         for permit in AROUND.get():
             if permit.owner is self and not permit.is_waived(call.caller.scope, call.caller.handling):
                 await self.take(permit, call)
@@ -253,6 +261,8 @@ class Permits:
             note_own_count("permit")
         if permit.is_held or permit.is_over:
             return
+        if self._lent.get(permit.name) is permit:
+            await lost_mutex.check_after_wait(call, permit)
         scope = call.caller.scope
         may_block_thread = call.caller.is_thread or permit.can_move is not None  # A graph's call may come from one.
         with self._spare_threads.waiting() if may_block_thread else nullcontext(), ExitStack() as clocks:
@@ -580,3 +590,18 @@ async def listed(calls: ClientCalls, request: pb.ListPermitsRequest) -> AsyncGen
             yield permit
         if not page.more:
             return
+
+
+async def first_holder_ahead(calls: ClientCalls, agent: AgentRef) -> pb.ListedPermit | None:
+    """Return the oldest permit of a workflow in the first queue in which an agent waits, or None."""
+    async with aclosing(listed(calls, pb.ListPermitsRequest(namespace=agent.namespace, agent=agent.agent))) as rows:
+        async for place in rows:
+            if place.state == pb.PERMIT_STATE_WAITING:
+                break
+        else:
+            return None
+    async with aclosing(listed(calls, pb.ListPermitsRequest(namespace=agent.namespace, limit=place.limit))) as rows:
+        async for each in rows:
+            if each.key == place.key and each.state == pb.PERMIT_STATE_HELD and each.run:
+                return each
+    return None
