@@ -2,10 +2,13 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
 import tallystick
+from tallystick.integrations._loops.loop import open_loop
+from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs.questions import is_asked_by_tallystick
 from tests.simulated.workflows.harness import happened, has_status, note, simulated
 from tests.simulated.workflows.test_deploys import is_held
@@ -293,3 +296,32 @@ async def test_a_plain_run_mentions_an_undo_without_a_key(cluster, client, caplo
     with suppress(ConnectionError):
         await client.agent("a").run(book)
     assert "note after the error that ended it" in caplog.text
+
+
+@tallystick.workflow(strict=True)
+async def serves_tickets(agent):
+    async def model(ticket):
+        if ticket == 0:
+            check_service()
+
+    async def tool(ticket):
+        happened.append(ticket)
+
+    errors = []
+    for ticket in range(3):
+        try:
+            with open_loop("support", ticket, prompt=f"Serve ticket {ticket}.") as loop:
+                await loop.call("model/support", 1, partial(model, ticket), ONE_ATTEMPT)
+                await loop.call("tool/refund", [1, 0], partial(tool, ticket), ONE_ATTEMPT, is_tool=True)
+                loop.unsaved.withdraw()
+        except ConnectionError as error:
+            errors.append(error)
+    if errors:
+        raise ExceptionGroup("tickets", errors)
+
+
+@simulated()
+async def test_a_retried_turn_is_not_held_for_the_tools_of_later_turns(cluster, client):
+    async with client.worker(serves_tickets):
+        assert await warnings_of(await failed_and_retried(client, serves_tickets)) == ""
+    assert happened == [1, 2, 0]

@@ -149,12 +149,26 @@ class Candidates:
         scope = call.caller.scope
         unasked = await self._stored.unasked(scope, call.label)
         alike = [each for each in unasked if _is_alike(each.origin, call)]
+        later_items = {each for each in alike if self._is_of_turn_after_error(each, call)}
+        if later_items and await self._is_in_stored_turn(call):
+            alike = [each for each in alike if each not in later_items]
         if not alike and call.label in ADDRESSED:
             alike = [each for each in unasked if not each.origin.in_handler]
         # A task that has got a later result is past the place at which it could have made the stored call itself.
         past = [each for each in alike if scope.inside or each.seq < call.after_seq]
         inner = await self._stored.inside_asked_steps(past, scope)
         return [each for each in alike if each not in inner]
+
+    def _is_of_turn_after_error(self, stored: StoredCall, call: Call) -> bool:
+        return stored.origin.is_of_other_turn(call.identity) and self._notes.follows_retried_failure(stored.seq)
+
+    async def _is_in_stored_turn(self, call: Call) -> bool:
+        """Return whether an earlier execution has begun the turn of a call, with the same key and the same input."""
+        if not (call.step and call.step.step.identified_by == IN_LOOP):
+            return False
+        label = f"model/{cast('list[str]', call.step.identity['loop'])[0]}"
+        await self._stored.read_origins(label)
+        return any(each.origin.identity == call.identity for each in self._stored.with_label(label))
 
     def _is_read_of_new_agent(self, call: Call) -> bool:
         """Keeping the read of a session leads nowhere if the model call after it has no stored call to keep."""
