@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, ToolMessage
-from langchain_core.tools import tool
+from langchain_core.tools import ToolException, tool
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import interrupt
@@ -133,7 +133,7 @@ def test_so_it_does_after_a_kill_at_the_start_of_that_tool():
 
 KILLED_ON_A_THREAD = """
 import asyncio, os, signal, sys
-from langchain_core.tools import tool
+from langchain_core.tools import ToolException, tool
 import tallystick
 from tallystick.integrations.langgraph import graph_tasks, run_graph
 from tests.integrations.langgraph.test_node_retries import HI, graph_of
@@ -265,3 +265,21 @@ def test_a_node_that_runs_again_after_the_fallback_for_a_tool_leaves_a_warning(c
 
     execute(body, retries=1)
     assert ("further work after tool/card had failed" in caplog.text) == has_fallback
+
+
+@pytest.mark.parametrize("handler", ["node", "tool"])
+def test_a_run_warns_if_its_model_may_repeat_a_tool_with_a_new_key(handler):
+    @tool
+    async def pay() -> str:
+        """Pay, and lose the reply."""
+        raise ToolException(tallystick.current_run().effect_key)
+
+    pay.handle_tool_error = handler == "tool"
+    graph = graph_of(ToolNode([pay], handle_tool_errors=True))
+    call = AIMessage("", tool_calls=[{"name": "pay", "args": {}, "id": "1"}])
+
+    async def body(agent):
+        await run_graph(agent, graph, {"messages": [call]})
+
+    execute(body)
+    assert any("that call gets another key" in each for each in PROGRAM["warnings"])

@@ -95,3 +95,27 @@ def test_the_tool_beside_it_finishes_first():
 
     assert execute(lambda agent: ordering(agent, Tool(ship, max_retries=0), book), retries=1) == "booked shipped"
     assert calls == ["book", "ship", "booked", "ship"]
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("key", ["own", "inner", "none"])
+@pytest.mark.parametrize("failure", ["error", "timeout"])
+def test_a_run_warns_if_its_model_may_repeat_a_tool_with_a_new_key(failure, key):
+    calls = []
+
+    @tallystick.step
+    async def charge(effect_key): ...
+
+    async def order() -> str:
+        calls.append(tallystick.current_run().effect_key if key == "own" else key == "inner" and await charge())
+        if len(calls) == 1:
+            await asyncio.sleep(10 * (failure == "timeout"))
+            raise ModelRetry("The bank hasn't answered.")
+        return "ordered"
+
+    async def body(_agent):
+        tools, capabilities = [Tool(order, timeout=5)], [TallystickDurability(stream=False)]
+        await Agent(FunctionModel(respond), name="bot", tools=tools, capabilities=capabilities).run("Go.")
+
+    execute(body)
+    assert any("that call gets another key" in each for each in PROGRAM["warnings"]) == (key != "none")

@@ -35,6 +35,7 @@ class Part:
         refused_calls: the warnings that are due if it succeeds although Tallystick has refused its calls.
         failed_subgraphs: the `ns` of each graph that this task has invoked and that has ended with an error.
         failed_tools: for each tool whose last call in it has failed, whether it has begun other work since.
+        failed_with_keys: by their requests, the labels of its failed tool calls that had used an effect key.
         used: what a model has reported so far, until its complete reply is counted.
         call_chunks: the parts of tool calls that a model has streamed so far.
         is_admitted: it has got its permit, or needs none.
@@ -68,6 +69,7 @@ class Part:
     refusal: Refused | None = None
     refused_calls: list[str] = field(default_factory=list)
     failed_subgraphs: set[str] = field(default_factory=set)
+    failed_with_keys: dict[str, str] = field(default_factory=dict)
     failed_tools: dict[str, bool] = field(default_factory=dict)
     results: dict[Part, object] = field(default_factory=dict)
     runner: asyncio.Task[Any] | None = None

@@ -7,6 +7,7 @@ import copy
 import inspect
 import json
 import logging
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -36,6 +37,7 @@ from tallystick.errors import Invalid
 from tallystick.integrations._loops.agent_context import check_skipped, checked_callback
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
 from tallystick.integrations._loops.errors import refusal_in, unsupported
+from tallystick.integrations._loops.failed_tools import end_failed_tool
 from tallystick.integrations._loops.hidden_results import HiddenResults
 from tallystick.integrations._loops.loop import NO_RESULT, REFUSED, UNRELEASED, Loop
 from tallystick.integrations._loops.made_defaults import check_defaults, with_first_defaults
@@ -52,6 +54,7 @@ from tallystick.runs.json_conversion import Types
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.retry import mark_futile
+from tallystick.runs.scope import Scope
 from tallystick.workflows.values import Suspended
 
 T = TypeVar("T")
@@ -375,12 +378,12 @@ class DurableCopies:
         )
 
     async def _invoke(self, tool: FunctionTool, agent: Agent[Any], context: ToolContext[Any], arguments: str) -> object:
-        retry, failed, spent = self.options.tool, 0, None
+        retry, failed, spent, has_failed = self.options.tool, 0, None, False
         final_type: Any = _original(agent).output_type
 
         async def on_error(context: Any, error: Exception) -> Any:
             """Let the step see an error that it retries. The model gets only the last one, and never a refusal."""
-            nonlocal failed
+            nonlocal failed, has_failed
             failed += 1
             if refusal := refusal_in(error):
                 raise refusal
@@ -392,20 +395,18 @@ class DurableCopies:
             if output is not None and (scope := self.loop.scope):  # Only the SDK's traces would show it.
                 line = error_line(error, scope.run.replay.guard)
                 logger.warning("tool %s of agent %r failed (%s), and its model continues", tool.name, agent.name, line)
-                if (own := CURRENT.get()) and own.has_taken_key:
-                    warn_once(
-                        f"the tool {tool.name!r} has failed after it took its effect key. If the model calls it again, "
-                        "that call gets another key, so the effect can happen twice. Give the tool "
-                        "failure_error_function=None, so that the run fails and its retry uses the same key"
-                    )
+                has_failed = True
             return output
 
         async def attempt() -> object:
             nonlocal spent
-            spent = spent or Usage()
+            spent, own = spent or Usage(), cast("Scope", CURRENT.get())
+            deadline_s = own.run.loop.time() + (tool.timeout_seconds or math.inf)
             watched = checked_tool(tool.name, getattr(tool, "__wrapped__", None), context.context, tool.timeout_seconds)
             with tallying(context.usage, spent.add), watched as found:
                 result = await invoke()
+            if has_failed or own.run.loop.time() >= deadline_s:  # The SDK's timeout doesn't reach `on_error`.
+                await end_failed_tool(own, tool.name)
             return result | found | ({"usage": serialize_usage(spent)} if spent.requests else {})
 
         async def invoke() -> dict[str, object]:

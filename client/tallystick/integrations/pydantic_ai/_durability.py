@@ -60,6 +60,7 @@ from tallystick.errors import TallystickError
 from tallystick.integrations._loops.agent_context import check_skipped
 from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled, is_outage, unsupported
+from tallystick.integrations._loops.failed_tools import end_failed_tool
 from tallystick.integrations._loops.late_results import ToolThreads, as_job
 from tallystick.integrations._loops.loop import DECLINED, REFUSED, UNRELEASED, Loop, open_loop, with_inherited
 from tallystick.integrations._loops.made_defaults import check_unknown_defaults, with_first_defaults
@@ -522,6 +523,9 @@ class _Step:
                 dumped |= found
                 if dumped["kind"] in _FAILED_KINDS:
                     forget_behind_result(cast("Scope", CURRENT.get()))
+                if dumped["kind"] in (*_FAILED_KINDS, "tool_failed"):
+                    ends_turn = dumped["kind"] in _FAILED_KINDS and ctx.last_attempt
+                    await end_failed_tool(cast("Scope", CURRENT.get()), params.name, ends_turn=ends_turn)
             if has_result and has_tool_hooks(ctx) and repr(codec.load(dumped).result) != repr(result.result):
                 warn_once(HOOK_WARNING.format(params.name))
             return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped

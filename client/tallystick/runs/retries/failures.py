@@ -24,6 +24,7 @@ from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick._model.json import JSON
 from tallystick._util.task_cancels import cancels_of
 from tallystick.errors import TallystickError
+from tallystick.runs.identity import STEP
 from tallystick.runs.notes import Note
 
 if TYPE_CHECKING:
@@ -89,6 +90,8 @@ class Failures:
     def __init__(self, around: BaseException | None = None) -> None:
         self._around = around
         self.has_ended = False
+        self.has_keyed_effect = False
+        """A step with an effect key and without `once_per` may have had its effect in this scope."""
         self.interruption: TimeoutError | None = None
         """asyncio's error, if the time limit of its step has cancelled the code. The step then raises another one."""
         self.fallback_in = ""
@@ -147,6 +150,7 @@ class Failures:
     def effect_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that an effect has ended, in this scope or in one of its steps."""
         label, handling = call.label, self.own(call.caller.handling)
+        self.has_keyed_effect |= call.effect == STEP and call.once_per is None and not call.has_given_up
         if isinstance(handling, Exception) and call.caller.scope.failures is self:
             self._in_handlers.append((handling, call.name))
         if error is None and handling is None:

@@ -1,0 +1,28 @@
+"""What is due when a framework gives a tool's error or timeout to its model, so that the tool's step succeeds."""
+
+from __future__ import annotations
+
+from tallystick.runs.limits.limit_block import AROUND
+from tallystick.runs.scope import Scope
+
+
+def has_used_key(tool: Scope) -> bool:
+    """Return whether a tool has used an effect key that another call of that tool wouldn't get."""
+    return tool.has_taken_key or tool.failures.has_keyed_effect
+
+
+def warn_of_new_key(scope: Scope, name: str) -> None:
+    """Give the run a warning for such a tool."""
+    scope.run.warn(
+        f"the tool {name!r} has failed after it took its effect key, and its model continues. If the model calls it "
+        "again, that call gets another key, so check whether the effect has happened twice. Give the effect a step "
+        "with once_per, or let the error end the run, so that its retry uses the same key"
+    )
+
+
+async def end_failed_tool(tool: Scope, name: str, *, ends_turn: bool = False) -> None:
+    """Warn about its key, and keep its permit while its threads are still at work, as a failed step would."""
+    if has_used_key(tool) and not ends_turn:
+        warn_of_new_key(tool, name)
+    if (around := AROUND.get()) and around[-1].name == tool.inside:
+        await around[-1].owner.wait_for_threads()
