@@ -496,7 +496,7 @@ class _Step:
                     durable.durable_unit_scope(),
                     tallying(ctx.usage, spent.incr),
                     watched as found,
-                    _threads(params),
+                    _threads(params, has_limit=retry.limit is not None),
                 ):
                     work = self.operation.handler(params)
                     result = await (_on_thread(work) if is_tool and _is_blocking(params) else work)
@@ -623,9 +623,13 @@ async def _approve(
 
 
 @contextmanager
-def _threads(params: object) -> Iterator[None]:
-    """A dynamic toolset doesn't say which tools block. They get an executor, since a run's cleanup waits for those."""
-    if not isinstance(params, durable.DynamicToolsetCallToolParams) or any(
+def _threads(params: Any, *, has_limit: bool) -> Iterator[None]:
+    """Give a tool an executor if its thread would otherwise be unknown to the run's cleanup or to its permit.
+
+    A dynamic toolset doesn't say which tools block, and Pydantic AI's own timeout abandons a thread.
+    """
+    is_dynamic = isinstance(params, durable.DynamicToolsetCallToolParams)
+    if not (is_dynamic or (has_limit and _is_blocking(params) and _timeout_s(params))) or any(
         isinstance(each, UseThreadExecutor) for each in params.ctx.capabilities.values()
     ):
         yield
@@ -635,7 +639,7 @@ def _threads(params: object) -> Iterator[None]:
         with Agent.using_thread_executor(threads):
             yield
     except asyncio.CancelledError:
-        if scope and is_cut_for_good(scope):
+        if is_dynamic and scope and is_cut_for_good(scope):
             threads.warn_at_end(scope, params.name)
         raise
 
