@@ -1,6 +1,7 @@
 """Warnings about a tool's lost change to the context, its lost question, and its time in a queue."""
 
 import asyncio
+import time
 
 import pytest
 
@@ -21,6 +22,35 @@ class ToolWarnings:
     async def call(self, tool, context=None, timeout_s=None, **options):
         """Run an agent that calls this tool once, with the framework's own timeout."""
         raise NotImplementedError
+
+    async def check_timeout_keeps_permit(self, endpoints, namespace, as_tool):
+        """Real nodes are needed, since the tool's work is on a thread."""
+        active, seen = [], []
+
+        def push() -> None:
+            active.append(1)
+            seen.append(len(active))
+            time.sleep(1)
+            active.pop()
+
+        @tallystick.workflow
+        async def pushes(_agent):
+            await PROGRAM["body"]()
+
+        PROGRAM["body"] = lambda: self.call(as_tool(push), timeout_s=0.3, tool_calls={"limit": ONE})
+        async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(pushes):
+            for run in [await client.agent(name).start(pushes) for name in ("ann", "bob")]:
+                await run.result(timeout_s=60)
+        assert set(seen) == {1}
+
+    async def test_a_thread_keeps_the_permit_after_the_timeout_of_the_framework(self, endpoints, namespace):
+        def on_thread(work):
+            async def push() -> None:
+                await asyncio.to_thread(work)
+
+            return push
+
+        await self.check_timeout_keeps_permit(endpoints, namespace, on_thread)
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("items", [[], [30]])

@@ -17,6 +17,9 @@ class TestWarnings(ToolWarnings, DroppedEffects):
     async def call(self, tool, context=None, timeout_s=None, **options):
         await sending({}, tools=[tool], tool_timeout=timeout_s, **options).run("go", deps=context)
 
+    async def test_so_does_a_plain_tool(self, endpoints, namespace):
+        await self.check_timeout_keeps_permit(endpoints, namespace, lambda push: push)
+
 
 def test_a_retry_warns_if_a_call_that_has_taken_its_key_skips_an_added_approval():
     async def pay() -> None:
