@@ -145,6 +145,13 @@ class TallystickConversationStore(Connected, ConversationStore):
             except ConversationConflict:
                 if isinstance(conversation, Conversation) or (caller, turn.conversation_id) not in IN_TURNS.get():
                     raise
+            new_parts = (part for each in turn.messages[turn.new_message_index :] for part in each.parts)
+            if caller.run.replay.retries and any(part.part_kind == "tool-call" for part in new_parts):
+                caller.run.warn(
+                    "a retried turn has called tools without seeing the turns that were saved since it had begun. If "
+                    "one of those has served the same request, check whether an effect has happened twice. A step "
+                    "with once_per prevents that"
+                )
             return await save_late(self, turn, options.get("scope"))
 
     def turn(self, conversation_id: str, *, scope: str | None = None) -> AbstractAsyncContextManager[Conversation]:
