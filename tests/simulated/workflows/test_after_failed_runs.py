@@ -148,7 +148,7 @@ async def mails_once(agent, text):
 
 @pytest.mark.parametrize("text", ["hangs", "fails"])
 @simulated()
-async def test_a_strict_run_repeats_its_own_call_without_a_question(cluster, client, text):
+async def test_a_strict_run_asks_about_its_own_changed_call_only_after_a_retry(cluster, client, text):
     async with killed_afterwards(cluster, mails_once):
         run = await client.agent("a").start(mails_once, text)
         await (has_status(run, "failed") if text == "fails" else has_happened("hangs 0"))
@@ -156,6 +156,8 @@ async def test_a_strict_run_repeats_its_own_call_without_a_question(cluster, cli
         happened.append("mended")
         await run.retry()
     async with client.worker(mails_once):
+        if text == "fails":
+            await client.answer((await question_of(client, run)).id, value=True)
         await has_status(run, "done")
     assert happened[0] == happened[-1] == f"{text} 0"
 
