@@ -75,7 +75,11 @@ async def cleaning_up(agent, turns):
                 await agent.sleep(20)
 
 
-def paid_calls(node, turns=1, status="failed", **options):
+def paid_calls(node, **options):
+    return paid_calls_of(sequence(node), **options)
+
+
+def paid_calls_of(graph, turns=1, status="failed", **options):
     async def scenario(cluster, client):
         async with killed_afterwards(cluster, cleaning_up):
             run = await client.agent("ann").start(cleaning_up, turns)
@@ -86,7 +90,7 @@ def paid_calls(node, turns=1, status="failed", **options):
         assert ("since the budget" in str((await run.info()).error)) == (status == "failed")
 
     paid.clear()
-    deploy(sequence(node), **options)
+    deploy(graph, **options)
     simulate(scenario)
     return len(paid)
 

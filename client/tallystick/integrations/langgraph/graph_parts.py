@@ -34,10 +34,12 @@ class Part:
         starts: the places of the subgraphs and `@task` calls that a task has started.
         refused_calls: the warnings that are due if it succeeds although Tallystick has refused its calls.
         failed_subgraphs: the `ns` of each graph that this task has invoked and that has ended with an error.
-        failed_tools: for each tool whose last call in it has failed, whether it has begun other work since.
+        failed_tools: the tools whose last calls in this task have failed. A value is True if the task has begun other
+            work since then.
         failed_with_keys: by their requests, the labels of its failed tool calls that had used an effect key.
         used: what a model has reported so far, until its complete reply is counted.
         call_chunks: the parts of tool calls that a model has streamed so far.
+        is_awaited: async code on the run's event loop has called this task or tool, so its error can be held back.
         is_admitted: it has got its permit, or needs none.
         has_raised: it has ended with an error, an interrupt or a cancel.
         results: what its calls of models and tools have returned.
@@ -55,6 +57,7 @@ class Part:
     place: tuple[str, int] = ("", 0)
     used: PartialUsage | None = None
     call_chunks: list[AIMessageChunk] = field(default_factory=list)
+    is_awaited: bool = False
     is_admitted: bool = False
     is_in_step: bool = False
     is_silent: bool = False

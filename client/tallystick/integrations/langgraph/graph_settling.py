@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
-from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 
 from tallystick._util.task_cancels import cancels_of
@@ -20,13 +19,11 @@ from tallystick.workflows.execution import Execution
 from tallystick.workflows.suspension import Wait, only_waits
 
 
-class Settling(BaseCallbackHandler):
-    """Holds back the error of a task. The callbacks of `GraphTasks` can't wait, since blocking code calls them too.
+class Settling:
+    """Holds back the error of a task or tool.
 
     It reads the tables that `GraphTasks` keeps up to date and describes. Any thread may change them meanwhile.
     """
-
-    run_inline = ignore_llm = ignore_chat_model = True
 
     def __init__(
         self,
@@ -49,16 +46,14 @@ class Settling(BaseCallbackHandler):
         self._part_has_ended.set()
         self._part_has_ended.clear()
 
-    async def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+    async def settle(self, run_id: UUID, error: BaseException) -> None:
+        """Return when LangGraph may see the error of a task or tool."""
         await self._settle_subgraphs(run_id, error)
-        await self._settle(run_id, error)
+        await self._settle_task(run_id, error)
 
-    async def on_tool_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
-        await self._settle_subgraphs(run_id, error)
-
-    async def _settle(self, run_id: UUID, error: BaseException) -> None:
+    async def _settle_task(self, run_id: UUID, error: BaseException) -> None:
         """Let the work beside a failed task finish. LangGraph would cancel it or leave it running, and repeat it."""
-        if not ((part := self._open.get(run_id)) and (own := part.runner)):
+        if not ((part := self._open.get(run_id)) and (own := part.runner)) or part.is_call:
             return
         is_own_cancel = type(error) is asyncio.CancelledError and not (cancels_of(own) or is_cut_for_good(part.scope))
         if not (isinstance(error, Exception) or is_own_cancel):

@@ -95,7 +95,7 @@ _LAST_INPUT: Final[ContextVar[tuple[UUID, object] | None]] = ContextVar("tallyst
 _RUNNING: Final[ContextVar[GraphTasks | None]] = ContextVar("tallystick_graph_tasks", default=None)
 register_configure_hook(_RUNNING, inheritable=True)  # This reaches the calls that have their own callbacks.
 _FAILING: Final[ContextVar[_FailingStarts | None]] = ContextVar("tallystick_graph_failing", default=None)
-register_configure_hook(_FAILING, inheritable=True)
+register_configure_hook(_FAILING, inheritable=False)  # Each call adds it anew, so it comes after `GraphTasks`.
 
 
 class GraphTasks(BaseCallbackHandler):
@@ -108,7 +108,7 @@ class GraphTasks(BaseCallbackHandler):
         interrupted: by the id of each interrupt, the innermost part that it has ended.
         answers: those that its tasks and tools must not skip.
         continued: the subgraphs that continue from their checkpoints.
-        held_starts: what tasks have to await before they start.
+        callbacks: the handlers that the graph's config needs.
         mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
     """
 
@@ -141,7 +141,8 @@ class GraphTasks(BaseCallbackHandler):
         self.finished_with_tools: Final[set[str]] = set()
         self.mixes_answers = self.has_called_model = self._was_cut = False
         self._new_failures: set[str] = set()
-        self.held_starts: Final[dict[UUID, Callable[[], Awaitable[None]]]] = {}
+        self._held_starts: dict[UUID, Callable[[], Awaitable[None]]] = {}
+        """What tasks and tools have to await before they start."""
         self.answers: Final = MissedAnswers(scope)
         self._unsaved: Callable[[str], UnsavedTurn] = lambda task: UnsavedTurn(scope.run.replay.notes, [turn, task])
         """The thread's state learns of a subagent's tool calls only when the task around them finishes."""
@@ -155,9 +156,10 @@ class GraphTasks(BaseCallbackHandler):
         self._parts: dict[object, Part] = {}
         """The part that each of LangChain's runs belongs to, and the part of each task by its `ns`."""
         self._open: dict[UUID, Part] = {}
-        self.settling: Final = Settling(
-            self._execution, self._parts, self._open, self._chains, self._subgraphs, self._end
-        )
+        self._started: set[UUID] = set()
+        """The open chains and tools. `_Waiting` reports their starts a second time."""
+        self._settling = Settling(self._execution, self._parts, self._open, self._chains, self._subgraphs, self._end)
+        self.callbacks: Final = [_Waiting(self, self._run.loop), self]
         self._failed_names: dict[tuple[Scope, str], list[str]] = {}
         self._callers: dict[str, Scope] = {}
         self._lock = threading.Lock()
@@ -257,11 +259,26 @@ class GraphTasks(BaseCallbackHandler):
             raise part.refusal
 
     async def _store_starts(self) -> None:
-        """Store the start of a `@task` or tool before it can have an effect. A task's key follows from its place."""
         with outside_runs(), self._execution.suspension.reaching_store():
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._run.replay.notes.write(), self._run.loop))
 
+    async def wait_for_start(self, run_id: UUID) -> None:
+        """Hold back a `@task` or tool until its start is stored, and the next tasks if the worker is stopping."""
+        if part := self._open.get(run_id):
+            part.is_awaited = True
+        if wait := self._held_starts.pop(run_id, None):
+            await wait()
+
+    async def settle_and_end(self, run_id: UUID, error: BaseException) -> None:
+        """End a failed task or tool once the work in it and beside it has ended."""
+        if (part := self._open.get(run_id)) and part.is_awaited:
+            await self._settling.settle(run_id, error)
+            self._end_with_error(run_id, error)
+
     def on_chain_start(self, *args: Any, run_id: UUID, **event: Any) -> None:
+        if run_id in self._started:
+            return
+        self._started.add(run_id)
         _serialized, inputs = args
         _LAST_INPUT.set((run_id, [event.get("name"), inputs]))
         parent, outer = self._caller(event)
@@ -276,9 +293,9 @@ class GraphTasks(BaseCallbackHandler):
             )
         else:
             part, path = self._task(outer, metadata), metadata["langgraph_path"]
+            is_new_start = False
             if is_function := path[-1] is True:
-                if self._order.check_function(self._parts[parent.ns], part.label, path[2]):
-                    self.held_starts[run_id] = self._store_starts
+                is_new_start = self._order.check_function(self._parts[parent.ns], part.label, path[2])
             elif parent is not self._root:
                 parent.check_waiting()
                 self._subgraphs[event.get("parent_run_id")] = part.ns.rpartition("|")[0]
@@ -286,11 +303,13 @@ class GraphTasks(BaseCallbackHandler):
             self._check_budget(run_id, part)
             if parent is self._root and metadata["langgraph_step"] != self._last_step:
                 if self._execution.suspension.is_handed_back and outer.may_suspend:
-                    self.held_starts[run_id] = partial(self._execution.suspension.before_making, outer.chain[0])
+                    self._held_starts[run_id] = partial(self._execution.suspension.before_making, outer.chain[0])
                 else:
                     self._last_step = metadata["langgraph_step"]
             if is_function:
                 self._begin_function(run_id, part)
+            if is_new_start:
+                self._store_before_start(run_id, None)
 
     def _begin_function(self, run_id: UUID, part: Part) -> None:
         """Raise the error of a `@task` again if its caller has caught it. LangGraph would repeat the task."""
@@ -308,6 +327,9 @@ class GraphTasks(BaseCallbackHandler):
             )
 
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **event: Any) -> None:
+        if run_id in self._started:
+            return
+        self._started.add(run_id)
         task = self._parts.get(self._caller(event)[0].ns, self._root)
         label = f"tool/{serialized.get('name')}"
         call_id = event.get("tool_call_id") or ""
@@ -323,20 +345,15 @@ class GraphTasks(BaseCallbackHandler):
         if not part.is_in_step:
             self._on_loop(partial(note_begun_tool, task, part, call_id))
             self._on_loop(partial(note_in_outer_tasks, self._tasks_around(task), label))
-            self._store_before_tool(run_id)
+            self._store_before_start(run_id, _THREAD_WAITS_S)  # Middleware may refuse the tool after a crash.
 
-    def _store_before_tool(self, run_id: UUID) -> None:
-        """Store that a tool begins before it can have an effect, since middleware may refuse it after a crash."""
-
-        async def store() -> None:
-            if running_loop() is self._run.loop:  # Otherwise, a blocking call has stopped the loop that would write.
-                await self._store_starts()
-
+    def _store_before_start(self, run_id: UUID, thread_waits_s: float | None) -> None:
+        """Store that a `@task` or tool begins before it can have an effect."""
         if running_loop() is self._run.loop:
-            self.held_starts[run_id] = store
+            self._held_starts[run_id] = self._store_starts
         else:
             with suppress(TimeoutError):
-                self._run.submit(store()).result(_THREAD_WAITS_S)
+                self._run.submit(self._store_starts()).result(thread_waits_s)
 
     def _note_tool(self, task: Part, label: str) -> None:
         """Prepare the warning for a call that no later turn would know of if its graph stopped now."""
@@ -443,6 +460,10 @@ class GraphTasks(BaseCallbackHandler):
         self._end(run_id, None)
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        if not ((part := self._open.get(run_id)) and part.is_awaited):
+            self._end_with_error(run_id, error)
+
+    def _end_with_error(self, run_id: UUID, error: BaseException) -> None:
         if isinstance(error, ParentCommand):
             self._check_end(run_id)
         elif (ns := self._subgraphs.get(run_id)) and not isinstance(error, GraphBubbleUp | GeneratorExit):
@@ -571,8 +592,9 @@ class GraphTasks(BaseCallbackHandler):
     def _end(self, run_id: UUID, error: BaseException | None, *, is_abandoned: bool = False) -> None:
         """End a part. It is abandoned if its caller has ended without a cancel."""
         is_cancel = isinstance(error, asyncio.CancelledError)
+        self._started.discard(run_id)
         self._chains.pop(run_id, None)
-        self.held_starts.pop(run_id, None)
+        self._held_starts.pop(run_id, None)
         if (part := self._open.pop(run_id, None)) is None:
             if self.permits and not is_cancel and self.permits.is_held_by_thread(run_id):
                 self._on_loop(partial(self.permits.end, run_id))
@@ -597,9 +619,9 @@ class GraphTasks(BaseCallbackHandler):
         def end() -> None:
             self._finish_counting(part, error)
             suspension.count_call(part.outer, -1)
-            self.settling.note_end()
+            self._settling.note_end()
             if is_cancel:
-                self.settling.cancel_subgraphs(part)
+                self._settling.cancel_subgraphs(part)
                 if scope.has_read_key and self._execution.cancellation.is_delivered:
                     self._execution.control.skipped_cleanups.effect_is_interrupted(part.label)
                 self._execution.waits.cuts.end_waits(scope, is_cut=True)
@@ -700,27 +722,41 @@ class GraphTasks(BaseCallbackHandler):
             self._run.loop.call_soon_threadsafe(function)
 
 
-class HoldingStarts(BaseCallbackHandler):
-    """Holds back a `@task` or tool until its start is stored, and the graph's next tasks if the worker is stopping."""
+class _Waiting(BaseCallbackHandler):
+    """Does the waiting for async tasks and tools. `GraphTasks` can't wait, since blocking code calls it too.
+
+    In a subgraph, LangChain calls the two handlers in any order. So this one passes each event to `GraphTasks` itself,
+    at the right moment, and `GraphTasks` takes a start only once and leaves the errors of these parts to this one.
+    """
 
     run_inline = raise_error = ignore_llm = ignore_chat_model = True
 
-    def __init__(self, tasks: GraphTasks) -> None:
-        self._tasks = tasks
+    def __init__(self, tasks: GraphTasks, loop: asyncio.AbstractEventLoop) -> None:
+        self._tasks, self._loop = tasks, loop
 
     @property
     def ignore_chain(self) -> bool:
-        return not self._tasks.held_starts  # Blocking code would make an event loop for each call.
+        return running_loop() is not self._loop  # A thread would make an event loop for each call.
 
     @property
     def ignore_agent(self) -> bool:
         return self.ignore_chain
 
-    async def on_chain_start(self, *_: Any, run_id: UUID, **_event: Any) -> None:
-        if wait := self._tasks.held_starts.pop(run_id, None):
-            await wait()
+    async def on_chain_start(self, *args: Any, run_id: UUID, **event: Any) -> None:
+        if running_loop() is self._loop:  # Otherwise, a blocking call has stopped that loop.
+            self._tasks.on_chain_start(*args, run_id=run_id, **event)
+            await self._tasks.wait_for_start(run_id)
 
-    on_tool_start = on_chain_start
+    async def on_tool_start(self, *args: Any, run_id: UUID, **event: Any) -> None:
+        if running_loop() is self._loop:
+            self._tasks.on_tool_start(*args, run_id=run_id, **event)
+            await self._tasks.wait_for_start(run_id)
+
+    async def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        if running_loop() is self._loop:
+            await self._tasks.settle_and_end(run_id, error)
+
+    on_tool_error = on_chain_error
 
 
 class _FailingStarts(BaseCallbackHandler):

@@ -66,12 +66,7 @@ from tallystick.integrations.langgraph.graph_shape import (
     lost_tools,
     shape_of,
 )
-from tallystick.integrations.langgraph.graph_tasks import (
-    GraphTasks,
-    HoldingStarts,
-    check_subgraph,
-    check_task_call,
-)
+from tallystick.integrations.langgraph.graph_tasks import GraphTasks, check_subgraph, check_task_call
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.graph_thread import TurnThread
 from tallystick.integrations.langgraph.graph_timeouts import LateModelError
@@ -640,9 +635,7 @@ class _Turn:
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
         self._raised, self._origins, self._tasks = {}, {}, tasks
         own: RunnableConfig = {"metadata": {_TURN: self._name, **self._thread.metadata(self._owner)}}
-        config = merge_configs(
-            self._config, self._at(), own, {"callbacks": [tasks.settling, tasks, HoldingStarts(tasks), self._defaults]}
-        )
+        config = merge_configs(self._config, self._at(), own, {"callbacks": [*tasks.callbacks, self._defaults]})
         async with tasks.running():  # The mode "messages" makes models stream, and `tasks` emits their tokens.
             stream = self._graph.astream(
                 value, config, context=self._context, stream_mode="messages", durability="sync"
