@@ -2289,6 +2289,10 @@ class SyncAgent:
         The call returns once a majority of the nodes has the edit. It creates the context if there is none. An edit is
         no lock, so runs on two workers can both pass a check in the function. Use `claim` to give something to one run.
 
+        If the run has read the context, and the function then replaces a value that someone else has changed since,
+        the run gets a warning. That covers the keys of a map, a register, and a whole text or list. It isn't checked if
+        the function has read that root itself, or after a `wait_for` on the context or an edit that has a result.
+
         Example:
             agent.edit_context("plan", lambda plan: plan.list("findings").append("the disk is full"))
 

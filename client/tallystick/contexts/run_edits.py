@@ -24,6 +24,7 @@ from tallystick._util.context_variables import setting
 from tallystick.contexts.edit_functions import deep_digest, input_digests, name_of
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.run_replica import BACKUP_PAUSE_S, Draft, RunReplica
+from tallystick.contexts.unread_changes import own_values, warn_of_unread_changes
 from tallystick.contexts.views.edit_record import RECORD, EditRecord
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Undecided
@@ -84,10 +85,13 @@ class RunEdits:
 
         scope = cast("Scope", CURRENT.get())
         if not scope.may_suspend:  # Each attempt at a step reads again, as it does with the agent's own state.
-            return cast("dict[str, JSON]", await on_loop(execution.run.loop, in_step))
-        if key == "" and not scope.inside:
-            _check_no_lost_claim(execution, name)
-        return cast("dict[str, JSON]", await execution.run.call(scope, READ_CONTEXT, [name, key], make))
+            content = await on_loop(execution.run.loop, in_step)
+        else:
+            if key == "" and not scope.inside:
+                _check_no_lost_claim(execution, name)
+            content = await execution.run.call(scope, READ_CONTEXT, [name, key], make)
+        execution.context_reads.note(name, content)
+        return cast("dict[str, JSON]", content)
 
     async def edit(self, execution: Execution, name: str, function: Callable[[Draft], object], key: str) -> JSON:
         """Edit a context once, and return the function's result. See `Agent.edit_context`."""
@@ -107,6 +111,7 @@ class RunEdits:
         def watched(draft: Draft) -> object:
             before = input_digests(function)
             result = function(draft)
+            cast("EditRecord", RECORD.get()).read_new_values()
             if changed := differing(before, input_digests(function)):
                 problem = (
                     f"the function of agent.edit_context in workflow {execution.run.workflow} changed "
@@ -128,7 +133,10 @@ class RunEdits:
 
         given = "" if key == "" else digest_of([name_of(function), *input_digests(function).values()])
         owner = deep_digest(function) if key == "" else ""
-        return await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name, given=given, owner=owner)
+        result = await execution.run.call(scope, EDIT_CONTEXT, identity, make, target=name, given=given, owner=owner)
+        if result is not None:  # It may be a newer value.
+            execution.context_reads.forget(name)
+        return result
 
     async def _edit_once(self, execution: Execution, key: str, name: str, function: Callable[[Draft], object]) -> JSON:
         notes = execution.run.replay.notes
@@ -140,7 +148,7 @@ class RunEdits:
             replica.take_writer(self._writers.take_kept(name))
             unused = replica.kept_writer()
             try:
-                with setting(RECORD, record := EditRecord()):
+                with setting(RECORD, record := EditRecord(keeps_replacements=name in execution.context_reads)):
                     update, result = replica.edit(function)
             except Exception:
                 self._writers.keep(name, unused)
@@ -152,7 +160,11 @@ class RunEdits:
                     guid=replica.info.guid, epoch=replica.info.epoch, writer=replica.writer, update=update
                 )
                 stored = base64.b64encode(request.SerializeToString()).decode()
-                note = notes.add(EDIT, key, {"context": name, "request": stored, "result": result})
+                value: dict[str, JSON] = {"context": name, "request": stored, "result": result}
+                if replacements := [*record.replacements.values()]:
+                    warn_of_unread_changes(execution, name, replacements)
+                    value["values"] = [*own_values(name, replacements)]
+                note = notes.add(EDIT, key, value)
                 refusal = await self._send(notes, note, may_repeat=False)
             if refusal is None:
                 self._writers.keep(name, replica.kept_writer())

@@ -20,7 +20,7 @@ claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, 
     hold.py              holds a strict run whose replay has diverged
     new_errors.py        notices an error of changed code that a call in `finally` would hide
     saves.py             finds a stored `save` after an upcaster has changed the state
-    overwrites.py        warns when a retry overwrites what later runs have written
+    overwrites.py        notices when a run overwrites what it hasn't read
     unrecorded_writes.py warns when a replay may repeat a write that 0.3.0 didn't record
     retry.py             stores with a run's error what its retry has to repeat
     restores.py          warns when a run from a backup reaches a new effect

@@ -1,13 +1,17 @@
-"""Warn when a retry overwrites what later runs have written. It still gets the states that it read before it failed."""
+"""Notice when a run overwrites what it hasn't read. A retry still gets the states that it read before it failed."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from typing import Final, cast
 
-from tallystick._model.json import JSON, decode, pointer, split_pointer
+from tallystick._model.json import JSON, decode, encode, pointer, split_pointer
 from tallystick._model.log import Operation, OperationKind, Snapshot
 from tallystick._rpc.selection import MISSING, value_at
 from tallystick.runs.notes import Notes
+
+_KEPT_READS: Final = 32
+"""An execution keeps its reads of this many contexts."""
 
 
 def replaced_by(operations: Iterable[Operation]) -> dict[str, object]:
@@ -63,3 +67,35 @@ class Overwrites:
                 )
                 await self._notes.write()
                 return
+
+
+class ContextReads:
+    """What the code of one execution has last read from each context. `contexts/unread_changes.py` compares with it.
+
+    Attributes:
+        own_values: the digests of the values that the run's edits have set, or None until an edit needs them.
+    """
+
+    def __init__(self) -> None:
+        self.own_values: set[str] | None = None
+        self._contents: dict[str, bytes | dict[str, JSON]] = {}
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._contents
+
+    def note(self, name: str, content: JSON) -> None:
+        """Keep a copy of the content, since the code may change its own."""
+        self._contents.pop(name, None)
+        self._contents[name] = encode(content)
+        if len(self._contents) > _KEPT_READS:
+            del self._contents[next(iter(self._contents))]
+
+    def forget(self, name: str) -> None:
+        """Record that the code has learned of newer values in another way, so that its read is no measure."""
+        self._contents.pop(name, None)
+
+    def content_of(self, name: str) -> dict[str, JSON] | None:
+        """Return what the code has last read from a context, or None."""
+        if isinstance(content := self._contents.get(name), bytes):
+            content = self._contents[name] = cast("dict[str, JSON]", decode(content))
+        return content

@@ -79,6 +79,8 @@ async def wait_for(
     is_timed = bool(timeout_s or contestants_in(cast("Scope", CURRENT.get())))
     look, came = partial(_value, execution, condition, first, is_timed=is_timed), partial(_came, execution, condition)
     value = await execution.waits.recorded(WAIT_FOR, identity, timeout_s, look, came, begin)
+    if not branch:
+        execution.context_reads.forget(target.name)
     return decode(text) if value is None and not condition.differs else value  # A root without edits is empty.
 
 

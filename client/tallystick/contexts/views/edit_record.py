@@ -1,14 +1,30 @@
-"""Records what the function of `Agent.edit_context` reads and writes, to notice edits that have no effect."""
+"""Records what the function of `Agent.edit_context` reads and writes, to notice edits that are lost."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from copy import deepcopy
+from dataclasses import dataclass
 from typing import Final, TypeVar
 
+_REPLACEMENTS: Final = 1000
+"""An edit records at most this many."""
+
 _T = TypeVar("_T")
+
+
+@dataclass
+class Replacement:
+    """A value that an edit has set or removed. `key` is None for a whole root, and a missing value is None."""
+
+    root: str
+    key: str | None
+    read: Callable[[], object]
+    has_read_root: bool
+    old: object
+    new: object = None
 
 
 class EditRecord:
@@ -16,13 +32,22 @@ class EditRecord:
 
     Attributes:
         opened: by the name of a board, the tasks that have got the status `open`.
+        replacements: they are recorded only with `keeps_replacements`, since that reads the old values.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, keeps_replacements: bool = False) -> None:
+        self.keeps_replacements = keeps_replacements
+        self.replacements: Final[dict[tuple[str, str | None], Replacement]] = {}
+        self.read_roots: Final[set[str]] = set()
         self.opened: Final[dict[str, set[str]]] = defaultdict(set)
         self.copies: Final[list[tuple[str, object, object]]] = []
         """For each list or dict that the function has got, its root, the value itself, and its earlier content."""
         self.written: Final[list[object]] = []
+
+    def read_new_values(self) -> None:
+        """Complete the replacements once the function has returned, since it may clear a root and fill it again."""
+        for each in self.replacements.values():
+            each.new = each.read()
 
     def roots_with_lost_changes(self, result: object) -> list[str]:
         """Return the roots whose copies have got something that the function has neither written nor returned."""
@@ -42,7 +67,22 @@ def handed_out(root: str, value: _T) -> _T:
     """Record that the program gets a copy of a value in a root, and return that copy."""
     if (record := RECORD.get()) and isinstance(value, list | dict):
         record.copies.append((root, value, deepcopy(value)))
+    return was_read(root, value)
+
+
+def was_read(root: str, value: _T) -> _T:
+    """Record that the program gets some of a root's content, and return that value."""
+    if record := RECORD.get():
+        record.read_roots.add(root)
     return value
+
+
+def replacing(root: str, key: str | None, read: Callable[[], object]) -> None:
+    """Record that the program is about to replace a value. `read` must not count as a read of the program."""
+    if (record := RECORD.get()) is None or not record.keeps_replacements:
+        return
+    if (root, key) not in record.replacements and len(record.replacements) < _REPLACEMENTS:
+        record.replacements[root, key] = Replacement(root, key, read, root in record.read_roots, read())
 
 
 def _scalars(value: object) -> Iterator[object]:

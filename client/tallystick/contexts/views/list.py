@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, MutableSequence
 from typing import overload
 
-from tallystick.contexts.views.edit_record import handed_out
+from tallystick.contexts.views.edit_record import handed_out, replacing, was_read
 from tallystick.contexts.views.kinds import Kind
 from tallystick.contexts.views.root import ListRoot, View, read_list
 from tallystick.contexts.views.values import Value, ValueLike, child, normalise, read_value
@@ -35,7 +35,7 @@ class ListView(View[ListRoot], MutableSequence[Value]):
     def __getitem__(self, index: int | slice) -> Value | list[Value]:
         root = self._root()
         if isinstance(index, slice):
-            return read_list(root)[index]
+            return self.items()[index]
         return handed_out(self._name, read_value(root[_place(index, len(root))]))
 
     @overload
@@ -73,7 +73,7 @@ class ListView(View[ListRoot], MutableSequence[Value]):
 
     def items(self) -> list[Value]:
         """Return the content as a Python list."""
-        return read_list(self._root())
+        return was_read(self._name, read_list(self._root()))
 
     def insert(self, index: int, value: ValueLike) -> None:
         """Insert a value before this index, or at the end if the index is larger than the list."""
@@ -111,6 +111,8 @@ class ListView(View[ListRoot], MutableSequence[Value]):
         plain: list[object] = [normalise(value, child(self._path, start + place)) for place, value in enumerate(values)]
         if start == stop and not plain:
             return
+        if start == 0 < stop == len(self):
+            replacing(self._name, None, lambda: read_list(self._root()))
         with self._edit() as root:
             if start < stop:
                 del root[start:stop]

@@ -4,16 +4,16 @@
   nested shared map under the same key at once would lose the content of one. To merge field by field, use a key for
   each field, such as `plan["task1/status"]`, and read them with `below("task1")`.
 - Of concurrent writes to a key, that of the higher writer id wins, not always the latest one. The ids are random, but
-  all replicas agree on the winner. To
-  keep both values, use a register.
+  all replicas agree on the winner. To keep both values, use a register.
 - Don't read, change and write back a value: use a counter for sums and a set for collections.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from functools import partial
 
-from tallystick.contexts.views.edit_record import handed_out
+from tallystick.contexts.views.edit_record import RECORD, handed_out, replacing, was_read
 from tallystick.contexts.views.kinds import Kind
 from tallystick.contexts.views.root import ABSENT, MapRoot, View, get_or_absent, read_items
 from tallystick.contexts.views.values import Value, ValueLike, check_key, child, normalise, read_value
@@ -51,6 +51,7 @@ class MapView(View[MapRoot], MutableMapping[str, Value]):
     def __delitem__(self, key: str) -> None:
         if key not in self:
             raise KeyError(key)
+        self._replacing([key])
         with self._edit() as root:
             del root[key]
 
@@ -68,7 +69,7 @@ class MapView(View[MapRoot], MutableMapping[str, Value]):
 
     def to_dict(self) -> dict[str, Value]:
         """Return the content as a dict."""
-        return read_items(self._root())
+        return was_read(self._name, read_items(self._root()))
 
     def below(self, path: str) -> dict[str, Value]:
         """Return the values whose keys start with this path and a `/`, by the remaining key."""
@@ -92,6 +93,7 @@ class MapView(View[MapRoot], MutableMapping[str, Value]):
             plain[check_key(key, path)] = normalise(value, path)
         if not plain:
             return
+        self._replacing(plain)
         with self._edit(sets=plain) as root:
             for key, value in plain.items():
                 root[key] = value
@@ -101,6 +103,14 @@ class MapView(View[MapRoot], MutableMapping[str, Value]):
         keys = list(self)
         if not keys:
             return
+        self._replacing(keys)
         with self._edit() as root:
             for key in keys:
                 del root[key]
+
+    def _replacing(self, keys: Iterable[str]) -> None:
+        for key in keys if RECORD.get() else ():
+            replacing(self._name, key, partial(self._value_or_none, key))
+
+    def _value_or_none(self, key: str) -> object:
+        return None if (value := get_or_absent(self._root(), key)) is ABSENT else read_value(value)

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import cast
 
-from tallystick.contexts.views.edit_record import handed_out
-from tallystick.contexts.views.kinds import Kind, Slot, register_slots, register_values
+from tallystick.contexts.views.edit_record import handed_out, replacing, was_read
+from tallystick.contexts.views.kinds import Kind, Slot, register_slots, register_values, to_plain
 from tallystick.contexts.views.root import MapRoot, View, read_items
 from tallystick.contexts.views.values import SAFE_INT, Value, ValueLike, normalise
 
@@ -41,7 +41,7 @@ class RegisterView(View[MapRoot]):
 
     def values(self) -> list[Value]:
         """Return the distinct concurrent values, latest first; an empty list if none was set."""
-        return cast("list[Value]", register_values(read_items(self._root())))
+        return was_read(self._name, cast("list[Value]", register_values(read_items(self._root()))))
 
     def slots(self) -> list[Slot]:
         """Return the concurrent values with their writer ids and times, one for each writer."""
@@ -57,6 +57,7 @@ class RegisterView(View[MapRoot]):
         plain = normalise(value, self._path, inside=1)
         writer = str(self._held.writer)
         unix_ms, count = self._next_time()
+        replacing(self._name, None, lambda: to_plain(self.kind, read_items(self._root())))
         with self._edit() as root:
             for key in list(root.keys()):
                 if key != writer:

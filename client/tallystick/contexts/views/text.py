@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from tallystick.contexts.views.edit_record import replacing, was_read
 from tallystick.contexts.views.kinds import Kind
 from tallystick.contexts.views.root import ReplicaAccess, TextRoot, View
 from tallystick.contexts.views.text_anchor import TextAnchor, TextAnchors
@@ -53,7 +54,7 @@ class TextView(View[TextRoot]):
         self.anchors = TextAnchors(self._root, self._insert_at)
 
     def __str__(self) -> str:
-        return self._read(self._root())
+        return was_read(self._name, self._read(self._root()))
 
     def __len__(self) -> int:
         root = self._root()
@@ -85,6 +86,7 @@ class TextView(View[TextRoot]):
 
     def clear(self) -> None:
         """Delete the current content. Text that is inserted concurrently stays."""
+        replacing(self._name, None, lambda: self._read(self._root()))
         self.replace(0, len(self), "")
 
     def replace(self, start: int, stop: int, text: str) -> None:
@@ -105,7 +107,8 @@ class TextView(View[TextRoot]):
         If two replicas change the same word, the text has both new words side by side, and `Context.overlaps` reports
         that. In scripts without spaces, such as Chinese, single characters are replaced.
         """
-        plain, before = check_text(text, self._path), str(self)
+        plain, before = check_text(text, self._path), self._read(self._root())
+        replacing(self._name, None, lambda: self._read(self._root()))
         edits = text_edits(before, plain)
         if not edits:
             return

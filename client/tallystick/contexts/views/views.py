@@ -12,6 +12,7 @@ from tallystick.contexts.typed_document import peek_root
 from tallystick.contexts.views.board import BoardView
 from tallystick.contexts.views.claims import Claims
 from tallystick.contexts.views.counter import CounterView
+from tallystick.contexts.views.edit_record import was_read
 from tallystick.contexts.views.kinds import RESERVED, to_plain
 from tallystick.contexts.views.list import ListView
 from tallystick.contexts.views.map import MapView
@@ -97,7 +98,7 @@ class Views:
             kind = kinds.get(name)
             found = infer_type(doc, name, roots) if kind is None else TYPES[kind]
             if found is not None:  # else it was only accessed, and has no content
-                shown[name] = cast("JSON", to_plain(kind, _read(doc, name, found)))
+                shown[name] = was_read(name, cast("JSON", to_plain(kind, _read(doc, name, found))))
         return shown
 
     def close(self) -> None:
