@@ -36,6 +36,7 @@ from tests.integrations.loop_checks import (
     pay_in_step,
     replayed,
 )
+from tests.integrations.missed_turns import MissedTurns
 from tests.integrations.parallel_errors import ParallelToolSteps
 from tests.integrations.parallel_turns import ParallelTurns
 from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
@@ -94,7 +95,7 @@ async def turn(agent, text):
     return (await run_agent_streamed(bot(), text, session=session)).final_output
 
 
-class TestScenario(scenario.DurableScenario, SavedTurns):
+class TestScenario(scenario.DurableScenario, SavedTurns, MissedTurns):
     turn = staticmethod(turn)
 
     async def saved_turn(self, agent, text, pay=None, **options):

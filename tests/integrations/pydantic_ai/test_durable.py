@@ -36,6 +36,7 @@ from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import check_late_result, check_result_after_deadline
 from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute
+from tests.integrations.missed_turns import MissedTurns
 from tests.integrations.parallel_turns import ParallelTurns
 from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
 
@@ -97,7 +98,7 @@ async def turn(agent, text):
     return result.output
 
 
-class TestScenario(scenario.DurableScenario, SavedTurns):
+class TestScenario(scenario.DurableScenario, SavedTurns, MissedTurns):
     turn = staticmethod(turn)
 
     async def saved_turn(self, agent, text, pay=None, **options):

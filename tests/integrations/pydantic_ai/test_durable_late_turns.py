@@ -41,7 +41,7 @@ def test_an_overtaken_turn_is_appended_once(text, status, earlier):
         assert [each.text for each in saved if each.role == "user"] == [*earlier, "hello", text]
         assert [each.text for each in saved if each.role == "tool"] == [f"booked {n}" for n in world.bank.values()]
         assert {world.begun[key] for key in world.bank} == {1}
-        assert ["without seeing the turns" in each for each in (await run.info()).warnings] == [True] * (text == "fail")
+        assert not (await run.info()).warnings
 
     PROGRAM["body"] = lambda agent: turn(agent, text)
     simulate(scenario)

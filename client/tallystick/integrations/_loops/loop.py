@@ -40,6 +40,7 @@ from tallystick.integrations._loops.ends import (
 from tallystick.integrations._loops.errors import is_outage
 from tallystick.integrations._loops.inputs import LoopInput
 from tallystick.integrations._loops.late_results import OpenCall, call_blocking, collect_outcomes
+from tallystick.integrations._loops.missed_turns import MissedTurns
 from tallystick.integrations._loops.moved_keys import has_taken_key
 from tallystick.integrations._loops.options import (
     ONE_ATTEMPT,
@@ -107,6 +108,7 @@ class Loop:
     port_check: PortCheck | None = None
     given: LoopInput | None = None
     parallel_tools: ParallelTools = field(default_factory=ParallelTools)
+    missed_turns: MissedTurns = field(default_factory=MissedTurns)
     _replies: list[str] = field(default_factory=list)
     _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
     """By their names, the label and the result of the last model call and of each call since."""
@@ -188,6 +190,8 @@ class Loop:
         self.check_not_ended(label, place)
         if context in outer.run.replay.lost_changes and not self._replays_outcome(label, place):
             await check_context(outer, label, context)
+        if is_tool and outer.run.replay.retries and not self._replays_outcome(label, place):
+            await self.missed_turns.check(outer, self.id, label, model_output_digest(arguments))
         self._labels.add(label)
         if self.options and self.options.price is None and (paying := execution_of(outer)):
             paying.unpriced_calls.add(label)

@@ -425,7 +425,7 @@ class DurableCopies:
             verdicts = await _judge(tool, agents.ToolOutputGuardrailData(context, agent, output))
             return {"output": plain, "verdicts": verdicts}
 
-        place, chosen = self._places[context.tool_call_id], _parsed(arguments)
+        place, chosen = self._places[context.tool_call_id], parsed_arguments(arguments)
         refusal = self._hidden.refusal(place)
         if refusal is None and self.loop.tool_calls.was_refused(f"tool/{tool.name}", place):
             refusal = REFUSED
@@ -511,7 +511,9 @@ class DurableCopies:
         )
         if asks:
             self._keep_call(place, data.context.tool_call)
-            if not await self._in_tool(loop.approve(place, tool.name, _parsed(arguments), tool.params_json_schema)):
+            if not await self._in_tool(
+                loop.approve(place, tool.name, parsed_arguments(arguments), tool.params_json_schema)
+            ):
                 return ToolGuardrailFunctionOutput.reject_content(loop.refusal_text(place))
         return ToolGuardrailFunctionOutput.allow()
 
@@ -528,7 +530,7 @@ class DurableCopies:
     async def _approve_hosted(self, request: agents.MCPToolApprovalRequest) -> agents.MCPToolApprovalFunctionResult:
         call, place = request.data, self._places[request.data.id]
         await self.input_verdicts.wait()
-        is_approved = await self.loop.approve(place, call.name, _parsed(call.arguments), {}, is_hosted=True)
+        is_approved = await self.loop.approve(place, call.name, parsed_arguments(call.arguments), {}, is_hosted=True)
         self._hosted_answers[call.id] = is_approved
         return {"approve": is_approved}
 
@@ -556,7 +558,7 @@ async def _needs_approval(tool: FunctionTool, context: ToolContext[Any]) -> bool
     """As in the SDK, a function decides only if it sees the very arguments that the tool would get."""
     if not callable(tool.needs_approval):
         return tool.needs_approval is not False
-    if not isinstance(arguments := _parsed(context.tool_arguments), dict):
+    if not isinstance(arguments := parsed_arguments(context.tool_arguments), dict):
         return True
     prepare = getattr(tool.on_invoke_tool, "prepare_arguments", None)
     if prepare and (prepared := prepare(context.tool_arguments, tool.name)) and not prepared.unchanged:
@@ -565,7 +567,7 @@ async def _needs_approval(tool: FunctionTool, context: ToolContext[Any]) -> bool
     return bool(await needs if inspect.isawaitable(needs) else needs)
 
 
-def _parsed(arguments: str) -> JSON:
+def parsed_arguments(arguments: str) -> JSON:
     with suppress(ValueError):
         if (parsed := orjson.loads(text := arguments or "{}")) == json.loads(text):  # It rounds very large integers.
             return cast("JSON", parsed)

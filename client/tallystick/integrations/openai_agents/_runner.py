@@ -55,6 +55,9 @@ async def run_agent(
     the session keeps only the saved turn. The run has a warning if the new answer differs. If the input or the context
     has changed too, or a tool is called again, the session gets both turns, also with a warning.
 
+    A retried turn keeps the history that it had read. If the session has got another turn since and this one calls a
+    tool, the run gets a warning. A strict run is held before a call that the other turn has made too.
+
     If a tool's guardrail has refused a call or hidden its result, a replay or a retry gives the model the same text,
     even if that guardrail now decides otherwise. This doesn't hold for a text of more than 200,000 characters. If a
     guardrail refuses a call that had begun but hasn't finished, a strict run is held. Other runs get a warning and make
@@ -141,6 +144,7 @@ async def _run(
             stack.push_async_callback(options["run_config"].model_provider.aclose)
         if (session := options.get("session")) is not None:
             session = options["session"] = TurnSession(session, copies.loop, options.get("context"))
+            copies.loop.missed_turns.read = session.missed_calls
         try:
             work = run(copies.agent(agent), prompt, **options)
             result = await copies.loop.run(copies.input_verdicts.unwrapping(work))

@@ -13,6 +13,7 @@ then asks for the saved turn after all, and the new turn is added to the session
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, cast
 
@@ -55,6 +56,16 @@ class SavedTurns:
     def has_own_write(self) -> bool:
         """Return whether an earlier execution has begun to save this turn under its present name and key."""
         return self._loop.has_begun("session/add", None) or self._loop.has_begun("session/read", "part 1")
+
+    async def own_parts(self) -> list[Any]:
+        """Return the items that the session has got of this turn each time that it was cut off."""
+        items: list[Any] = []
+        for number in itertools.count(1):
+            name = first_call_name("session/read", f"part {number}", self._scope.identity, self._loop.id)
+            if (part := await self._result(name)) is None:
+                break
+            items += cast("list[Any]", part["whole"] if isinstance(part, dict) else part)
+        return items
 
     async def read(self, place: str | int, present: object) -> object:
         """Return the history for the model. `present` is what the session holds now.

@@ -13,7 +13,9 @@ from agents.memory import resolve_session_limit
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.integrations._loops.loop import NO_RESULT, Loop
+from tallystick.integrations._loops.loop import NO_RESULT, Loop, model_output_digest
+from tallystick.integrations._loops.missed_turns import MissedCalls
+from tallystick.integrations.openai_agents._copies import parsed_arguments
 from tallystick.integrations.openai_agents._saved_turns import SavedTurns
 from tallystick.integrations.openai_agents._sessions import TallystickSession
 from tallystick.runs.pitfalls import warn_once
@@ -49,6 +51,24 @@ class TurnSession:
         self._options: dict[str, Any] = {}
         if "wrapper" in inspect.signature(session.get_items).parameters:
             self._options["wrapper"] = context if isinstance(context, RunContextWrapper) else RunContextWrapper(context)
+
+    async def missed_calls(self) -> MissedCalls:
+        """Return the tool calls that the session has got from other turns since this one read it."""
+        if not (items := await self._missed_items()):
+            return None
+        calls = [each for each in items if each.get("type") == "function_call"]
+        return {(each["name"], model_output_digest(parsed_arguments(each["arguments"]))) for each in calls}
+
+    async def _missed_items(self) -> list[Any]:
+        if not self._earlier:
+            return []
+        items, seen = await self._read(_ALL), max(self._earlier.values(), key=len)
+        if None in self._earlier or not seen:
+            start = len(seen)
+        else:  # With a limit, the turn has read only the end of the history.
+            ends = (end for end in range(len(items), 0, -1) if items[end - 1] == seen[-1])
+            start = next((end for end in ends if items[max(0, end - len(seen)) : end] == seen), len(items))
+        return _without(items[start:], await self._saved.own_parts())
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
         limit = resolve_session_limit(limit, self.session_settings)

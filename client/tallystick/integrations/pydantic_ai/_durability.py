@@ -295,6 +295,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             self.name, key, how, task=_CALLER.get(), prompt=ctx.prompt, context=ctx.deps, options=options
         ) as loop:
             _RUNNING.set(running := _AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
+            if turn and around is None:
+                loop.missed_turns.read = turn.read_missed_calls
             counted = RunUsage(requests=ctx.usage.requests)
             try:
                 with tallying(ctx.usage, counted.incr):

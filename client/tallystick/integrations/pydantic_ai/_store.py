@@ -145,13 +145,6 @@ class TallystickConversationStore(Connected, ConversationStore):
             except ConversationConflict:
                 if isinstance(conversation, Conversation) or (caller, turn.conversation_id) not in IN_TURNS.get():
                     raise
-            new_parts = (part for each in turn.messages[turn.new_message_index :] for part in each.parts)
-            if caller.run.replay.retries and any(part.part_kind == "tool-call" for part in new_parts):
-                caller.run.warn(
-                    "a retried turn has called tools without seeing the turns that were saved since it had begun. If "
-                    "one of those has served the same request, check whether an effect has happened twice. A step "
-                    "with once_per prevents that"
-                )
             return await save_late(self, turn, options.get("scope"))
 
     def turn(self, conversation_id: str, *, scope: str | None = None) -> AbstractAsyncContextManager[Conversation]:
@@ -166,6 +159,9 @@ class TallystickConversationStore(Connected, ConversationStore):
 
         If another turn was saved meanwhile, a workflow's `save(result)` appends this one. It still conflicts after a
         deletion, if deferred tool calls lie between the turns, or if this one has rewritten the history.
+
+        A retried turn keeps the history that it had loaded. If another turn has been saved since and this one calls a
+        tool, the run gets a warning. A strict run is held before a call that the other turn has made too.
 
         Don't use `capture_run_conversation` together with this block. Elsewhere, use it inside the workflow, since it
         captures nothing around a worker.

@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import takewhile
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias, cast
 
 from pydantic_ai import Conversation, RunUsage, UsageLimitExceeded, capture_run_conversation
 from pydantic_ai.conversation_store import ConversationStore
@@ -17,12 +17,13 @@ from pydantic_ai.messages import ModelMessage, ModelResponse, ToolReturnPart, re
 
 from tallystick.integrations._loops.ends import saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled
-from tallystick.integrations._loops.loop import NO_RESULT, Loop
+from tallystick.integrations._loops.loop import NO_RESULT, Loop, model_output_digest
+from tallystick.integrations._loops.missed_turns import MissedCalls
 from tallystick.integrations.pydantic_ai._cut_turns import replies_in, save_rest
 from tallystick.integrations.pydantic_ai._turn_places import TurnPlace
 from tallystick.integrations.pydantic_ai._unsaved import awaiting_save, withdraw_finished
 from tallystick.runs.current import CURRENT
-from tallystick.runs.scope import Scope
+from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of
 
 Outcome: TypeAlias = tuple[Any, Literal["success", "failed", "denied", "interrupted"]]
@@ -35,6 +36,7 @@ class OpenTurn:
 
     Attributes:
         place: None outside a workflow and its tools.
+        read_missed_calls: returns the tool calls of the turns that were saved since this one loaded its history.
         complete: sets the attributes below once the agent has stopped.
         loop: that of the agent, if it has stopped early.
         failure: the exceeded limit or the outage that has stopped it.
@@ -46,6 +48,7 @@ class OpenTurn:
 
     new_messages: Callable[[], list[ModelMessage]]
     place: TurnPlace | None
+    read_missed_calls: Callable[[], Awaitable[MissedCalls]]
     complete: Callable[[], Awaitable[None]] | None = None
     loop: Loop | None = None
     failure: Exception | None = None
@@ -126,6 +129,15 @@ async def open_turn(
             if opened.loop:
                 opened.loop.note_saved_cut(getattr(part, "content", "") for each in messages for part in each.parts)
 
+    async def read_missed_calls() -> MissedCalls:
+        with outside_runs():
+            newest = await store.load(conversation_id, scope=scope)
+        messages, known = newest.messages if newest else [], replies_in([*history, *new_messages()])
+        replies = [cast("ModelResponse", messages[at]) for key, at in replies_in(messages).items() if key not in known]
+        calls = [call for each in replies for call in each.tool_calls]
+        return {(each.tool_name, model_output_digest(each.args_as_dict())) for each in calls} if replies else None
+
+    history: list[ModelMessage] = []
     caller, place = CURRENT.get(), None
     if caller and caller.may_suspend and (execution := execution_of(caller)):
         place = TurnPlace(caller, execution, conversation_id)
@@ -137,9 +149,11 @@ async def open_turn(
         if place and execution and not place.scope.inside:
             execution.control.direct_model_calls.captured = captured  # It hides the workflow's own capture.
         around = OPEN_TURN.get()
-        OPEN_TURN.set(opened := OpenTurn(new_messages, place))
+        OPEN_TURN.set(opened := OpenTurn(new_messages, place, read_missed_calls))
         try:
-            yield await store.load(conversation_id, scope=scope) or Conversation(conversation_id=conversation_id)
+            loaded = await store.load(conversation_id, scope=scope) or Conversation(conversation_id=conversation_id)
+            history += loaded.messages
+            yield loaded
         except (asyncio.CancelledError, Exception) as error:
             if opened.failure or isinstance(error, asyncio.CancelledError):
                 await save_so_far()
