@@ -17,9 +17,11 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
-from tests.integrations.langgraph.test_run_graph import own_agent
+from tests.integrations.durable_scenario import simulate
+from tests.integrations.langgraph.test_run_graph import Model, own_agent, sequence
+from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.integrations.subagent_limits import SubagentLimits
-from tests.simulated.workflows.harness import has_status, simulated
+from tests.simulated.workflows.harness import has_status, killed_afterwards, simulated
 from tests.wait import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -415,3 +417,34 @@ async def test_a_graph_cannot_hide_a_refusal_in_a_tool(cluster, client, caplog):
     assert "tool/compacts was refused, but its task continues" in caplog.text
     with pytest.raises(tallystick.Conflict, match="would wait forever"):
         await client.agent("b").run(limited_turn, "hides_deadlock")
+
+
+def test_limited_calls_do_not_outrun_the_store():
+    """Otherwise, a kill would repeat all the calls whose results were waiting to be stored."""
+    calls, has_made_many = [], asyncio.Event()
+
+    class Quick(Model):
+        async def parts(self, _messages):
+            calls.append("model")
+            if len(calls) == 30:
+                has_made_many.set()
+            yield "hi"
+
+    async def ask():
+        await Quick().ainvoke("hi")
+
+    async def body(agent):
+        limited = {"limit": tallystick.Limit("provider", concurrency=2)}
+        turns = [run_graph(agent, sequence(ask), {"log": []}, key=at, model_calls=limited) for at in range(60)]
+        await asyncio.gather(*turns)
+
+    async def scenario(cluster, client):
+        async with killed_afterwards(cluster, replayed):
+            run = await client.agent("ann").start(replayed)
+            await has_made_many.wait()
+        async with client.worker(replayed):
+            await run.result()
+
+    PROGRAM["body"] = body
+    simulate(scenario)
+    assert 60 <= len(calls) <= 66

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, cast
@@ -44,8 +44,8 @@ class GraphPermits(BaseCallbackHandler):
 
     raise_error = ignore_chain = True
 
-    def __init__(self, run: Run) -> None:
-        self._run = run
+    def __init__(self, run: Run, write_notes: Callable[[], Awaitable[None]]) -> None:
+        self._run, self._write_notes = run, write_notes
         self._permits = cast("Permits", permits_of(run))
         self._wanted: dict[UUID, _Wanted] = {}
         self._of_scope: dict[Scope, Permit] = {}
@@ -138,6 +138,8 @@ class GraphPermits(BaseCallbackHandler):
             call = Call(Caller(wanted.scope, is_thread=False, handling=None), "", "", wanted.scope.inside)
             with outside_runs():
                 await self._permits.take(wanted.permit, call)
+                # A task's result waits for the run's notes. If calls outran those, a crash would repeat many calls.
+                await self._write_notes()
             self._run.check_running()
             if wanted.permit.is_over:  # Its task was cancelled while its thread waited.
                 raise RuntimeError("the graph no longer waits for this call")

@@ -163,7 +163,7 @@ class GraphTasks(BaseCallbackHandler):
         self._failed_names: dict[tuple[Scope, str], list[str]] = {}
         self._callers: dict[str, Scope] = {}
         self._lock = threading.Lock()
-        self.permits = GraphPermits(scope.run) if options.model.limit or options.tool.limit else None
+        self.permits = GraphPermits(scope.run, self._write_notes) if options.model.limit or options.tool.limit else None
         self._timeouts = Timeouts(self._open, timed_out)
         self._failing = _FailingStarts()
         self._last_step: int | None = None
@@ -258,7 +258,7 @@ class GraphTasks(BaseCallbackHandler):
             self._end(run_id, part.refusal)
             raise part.refusal
 
-    async def _store_starts(self) -> None:
+    async def _write_notes(self) -> None:
         with outside_runs(), self._execution.suspension.reaching_store():
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._run.replay.notes.write(), self._run.loop))
 
@@ -350,10 +350,10 @@ class GraphTasks(BaseCallbackHandler):
     def _store_before_start(self, run_id: UUID, thread_waits_s: float | None) -> None:
         """Store that a `@task` or tool begins before it can have an effect."""
         if running_loop() is self._run.loop:
-            self._held_starts[run_id] = self._store_starts
+            self._held_starts[run_id] = self._write_notes
         else:
             with suppress(TimeoutError):
-                self._run.submit(self._store_starts()).result(thread_waits_s)
+                self._run.submit(self._write_notes()).result(thread_waits_s)
 
     def _note_tool(self, task: Part, label: str) -> None:
         """Prepare the warning for a call that no later turn would know of if its graph stopped now."""

@@ -115,9 +115,9 @@ async def run_graph(
 ) -> Any:
     """Run one turn of a compiled graph in a workflow, and return the graph's output.
 
-    A finished task of the graph isn't repeated after a crash once it is stored. With hundreds of parallel turns on a
-    busy machine, that can take seconds, so put a call that must not be paid twice into a step. Interrupts become
-    questions and suspend the run.
+    A finished task of the graph isn't repeated after a crash once it is stored. If hundreds of parallel turns
+    finish at once, that can take seconds, so give their model calls a limit on concurrency. Interrupts become questions
+    and suspend the run.
 
     The tokens of models go to the run's output. When the graph ends, fails or is interrupted, that text is made to
     agree with the replies that the turn has added to `messages`. A graph that adds none keeps its streamed text, and
