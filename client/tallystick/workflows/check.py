@@ -364,9 +364,9 @@ class _DryExecution(Execution):
     async def _replaced_effects(self) -> list[StoredCall]:
         """Return the stored calls that a worker would warn about at the calls that the replay has reached."""
         divergence, new = self._replay.divergence, [call for call in self._new_calls() if call.effect]
-        effects, moved = filter(self._replay.is_effect, self._new_calls()), self._replay.outdated.moved
+        effects, moved = filter(self._replay.is_effect, self._new_calls()), self._replay.outdated.moved_effects
         found = [each for call in new for each in await divergence.candidates.of(call)]
-        return found + [each for call in effects for each in await moved.replaced_by(call)] + divergence.mixed_up
+        return found + [each for call in effects for each in await moved(call)] + divergence.mixed_up
 
     async def _unreached_effects(self) -> list[StoredCall]:
         """Return the stored effects inside the unfinished calls, whose code a worker would execute again."""

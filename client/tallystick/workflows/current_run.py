@@ -64,7 +64,8 @@ class CurrentRun:
         key. Reading the key marks the step as an effect, which a replay must not repeat with other arguments. Prefer
         the parameter for payments and the like: only with it is the call stored before it begins, and only it lets a
         step with `once_per` be retried without asking a person. With `identified_by`, only the parameter lets an
-        unfinished call be repeated with its first arguments. Otherwise the new ones get its key, with a warning.
+        unfinished call be repeated with its first arguments. Otherwise the new arguments are sent with its key, and
+        the run gets a warning.
 
         If a step, a framework's tool or a graph's node has read the key, and its next attempt ends without reading
         it, the run gets a warning. So it does for a skipped inner step with a key or `once_per`, a message or a child.

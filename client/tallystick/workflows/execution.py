@@ -455,7 +455,8 @@ class Execution:
     async def _failure(self, scope: Scope, error: BaseException) -> JSON:
         record_end(scope, error)
         if self._stored.has_run_before and not self.cancellation.is_delivered:
-            await self._retry.warn_of_passed_effects()
+            with self.suspension.reaching_store():
+                await self._retry.warn_of_passed_effects()
         for_retry = await self._retry.plan(error, self.cancellation.as_raised(error))
         await self._replay.notes.write()
         raised, frames = error, stored_traceback(error, self._calls.runtime.stored_path)

@@ -164,18 +164,15 @@ class Candidates:
 
     async def _is_in_stored_turn(self, call: Call) -> bool:
         """Return whether an earlier execution has begun the turn of a call, with the same key and the same input."""
-        if not (call.step and call.step.step.identified_by == IN_LOOP):
+        if not (label := _model_label(call)):
             return False
-        label = f"model/{cast('list[str]', call.step.identity['loop'])[0]}"
         await self._stored.read_origins(label)
         return any(each.origin.identity == call.identity for each in self._stored.with_label(label))
 
     def _is_read_of_new_agent(self, call: Call) -> bool:
         """Keeping the read of a session leads nowhere if the model call after it has no stored call to keep."""
-        if not (call.label == "session/read" and call.step and call.step.step.identified_by == IN_LOOP):
-            return False
-        agent = cast("list[str]", call.step.identity["loop"])[0]
-        return not self._stored.has_label(f"model/{agent}")
+        label = _model_label(call) if call.label == "session/read" else ""
+        return bool(label) and not self._stored.has_label(label)
 
     async def _of_undefined_steps(self, call: Call) -> list[StoredCall]:
         if call.effect != STEP:
@@ -309,3 +306,10 @@ def _values_of(call: Call) -> list[str]:
     if call.step is None:
         return once_values(call.name)
     return [once_values(once_name("", [each]))[0] for each in call.step.given.values() if each not in (None, "")]
+
+
+def _model_label(call: Call) -> str:
+    """Return the label of the model calls in the turn that a call belongs to, or "" if it belongs to none."""
+    if call.step and call.step.step.identified_by == IN_LOOP:
+        return f"model/{cast('list[str]', call.step.identity['loop'])[0]}"
+    return ""

@@ -49,7 +49,7 @@ class OutdatedDecisions:
     def __init__(self, replay: Replay) -> None:
         self._replay, self._stored, self._notes = replay, replay.stored, replay.notes
         self._steps, self._skipped = replay.replaced_steps, SkippedQuestions(replay.notes)
-        self.moved: Final = MovedEffects(replay)
+        self._moved = MovedEffects(replay)
         self._effects: list[StoredCall] = []
         """The stored effects that the code has asked for since a step may have been replaced."""
         self._seqs_after_output: list[int] = []
@@ -178,11 +178,12 @@ class OutdatedDecisions:
     async def _check_moved(self, call: Call) -> None:
         """Hold a strict run before an effect that may replace one of another form. Others warn at their end."""
 
-        async def moved() -> list[StoredCall]:
-            return self._not_accepted(await self.moved.replaced_by(call))
-
-        if effects := await self._after_other_tasks(moved):
+        if effects := await self._after_other_tasks(partial(self.moved_effects, call)):
             await self._stop(call, effects[0], f"it calls {call.label} {_passing(effects[0])}", [effects[0].id])
+
+    async def moved_effects(self, call: Call) -> list[StoredCall]:
+        """Return the stored effect that a new one may repeat in another form, unless a decision has been about it."""
+        return self._not_accepted(await self._moved.replaced_by(call))
 
     async def check_target(self, call: Call) -> None:
         """Before a new call of `ACTS_ON_OTHERS`, hold the run or warn if it rests on a step that has changed."""

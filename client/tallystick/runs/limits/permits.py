@@ -82,9 +82,10 @@ class Permit:
         workers: for a block, the attempts that have begun in it and their threads, as long as they are at work.
         deadline: frees the permit of a block that was left, if its workers take too long.
         cleanup_tasks: for a block that was added around cancelled work, the tasks that its cleanup has started.
-        is_new: False for a workflow's block that has never lost its permit.
-        outcomes, outdated: for `lost_mutex.py`, the labels of the calls that have ended under it, by their names; and
-            that of a stored one, until the block's next call has been checked.
+        is_new: an earlier permit for the same code may have been given up. It is False only for a workflow's block
+            that has never lost its permit.
+        outcomes: the label of each call that has ended under it, by the call's name. `lost_mutex.py` keeps them.
+        outdated: the label of such a call whose outcome was stored, until the block's next call has been checked.
     """
 
     owner: Permits
