@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
@@ -53,6 +54,8 @@ ResultT = TypeVar("ResultT")
 
 _AWAITED_READS: Final = 10
 """Number of awaited runs that `RunHandle.info` reads to find one that is held."""
+
+logger = logging.getLogger(__name__)
 
 
 class RunHandle(Generic[ResultT]):
@@ -178,7 +181,14 @@ class RunHandle(Generic[ResultT]):
             if descendants and not (await store.get(self._agent, self._id, is_brief=True)).can_cancel_descendants:
                 text = "cancelling all descendants works only once all nodes are upgraded to the version of this client"
                 raise Unavailable(text, reason=Reason.BEHIND)
-            await store.write(lambda stub: stub.CancelRun, request)
+            answer = await store.write(lambda stub: stub.CancelRun, request)
+            if answer.run.status == workflow_pb2.RUN_STATUS_FAILED and not (descendants or CURRENT.get()):
+                logger.warning(
+                    "run %s of agent %s has already failed, so the cancel hasn't stopped any run that it has started. "
+                    "To stop those, cancel it with descendants=True or --descendants",
+                    self._id,
+                    self._agent,
+                )
 
         await recorded("run.cancel", [self._agent, self._id, force, *(["descendants"] if descendants else [])], write)
 

@@ -285,6 +285,23 @@ async def test_force_stops_a_loop_whose_cleanup_starts_the_successor(cluster, cl
 
 
 @tallystick.workflow
+async def fails_after_a_start(agent):
+    await agent.client.agent("child").start(until_told, "child", id="r")
+    raise ValueError("no plan")
+
+
+@simulated()
+async def test_the_cancel_of_a_failed_run_says_how_to_stop_its_children(cluster, client, caplog):
+    async with client.worker(fails_after_a_start, until_told):
+        await has_status(run := await client.agent("lead").start(fails_after_a_start), "failed")
+        await run.cancel()
+        await has_status(child := client.agent("child").get_run("r"), "waiting")
+        await run.cancel(descendants=True)
+        await has_status(child, "cancelled")
+    assert caplog.text.count("cancel it with descendants=True") == 1
+
+
+@tallystick.workflow
 async def awaits_a_stranger(agent):
     await agent.client.agent("stranger").get_run("r").result()
 
