@@ -11,18 +11,18 @@ def has_used_key(tool: Scope) -> bool:
     return tool.has_taken_key or tool.failures.has_keyed_effect
 
 
-def warn_of_new_key(scope: Scope, name: str) -> None:
-    """Give the run a warning for such a tool."""
+def warn_of_new_key(scope: Scope, name: str, how_to_fail: str = "") -> None:
+    """Give the run a warning for such a tool. `how_to_fail` names the framework's option for that."""
     scope.run.warn(
         f"the tool {name!r} has failed after it took its effect key, and its model continues. If the model calls it "
         "again, that call gets another key, so check whether the effect has happened twice. Give the effect a step "
-        "with once_per, or let the error end the run, so that its retry uses the same key"
+        f"with once_per, or let the error end the run{how_to_fail}, so that its retry uses the same key"
     )
 
 
-async def end_failed_tool(tool: Scope, name: str, *, ends_turn: bool = False) -> None:
+async def end_failed_tool(tool: Scope, name: str, *, ends_turn: bool = False, how_to_fail: str = "") -> None:
     """Warn about its key, and keep its permit while its threads are still at work, as a failed step would."""
     if has_used_key(tool) and not ends_turn:
-        warn_of_new_key(tool, name)
+        warn_of_new_key(tool, name, how_to_fail)
     if (around := AROUND.get()) and around[-1].name == tool.inside:
         await around[-1].owner.wait_for_threads()
