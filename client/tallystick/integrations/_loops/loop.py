@@ -190,7 +190,7 @@ class Loop:
         self.check_not_ended(label, place)
         if context in outer.run.replay.lost_changes and not self._replays_outcome(label, place):
             await check_context(outer, label, context)
-        if is_tool and outer.run.replay.retries and not self._replays_outcome(label, place):
+        if is_tool and self._may_have_missed_turns() and not self._replays_outcome(label, place):
             await self.missed_turns.check(outer, self.id, label, model_output_digest(arguments))
         self._labels.add(label)
         if self.options and self.options.price is None and (paying := execution_of(outer)):
@@ -286,6 +286,13 @@ class Loop:
             if call := self._open_calls.pop(name, None):
                 call.on_outcome(result)
             return result
+
+    def _may_have_missed_turns(self) -> bool:
+        """Return whether a retry continues this turn, and it was the run's last. A batch has saved the later ones."""
+        if not (self.scope and self._replies and (replay := self.scope.run.replay).retries):
+            return False
+        was_begun = self._replies[0] in replay.stored.by_name
+        return was_begun and not replay.stored.oldest_unasked(self.scope.chain[0], f"model/{self.name}")
 
     @property
     def last_reply(self) -> str:

@@ -57,6 +57,7 @@ async def run_agent(
 
     A retried turn keeps the history that it had read. If the session has got another turn since and this one calls a
     tool, the run gets a warning. A strict run is held before a call that the other turn has made too.
+    Neither is checked if the run itself has begun later turns, as a batch does.
 
     If a tool's guardrail has refused a call or hidden its result, a replay or a retry gives the model the same text,
     even if that guardrail now decides otherwise. This doesn't hold for a text of more than 200,000 characters. If a

@@ -162,6 +162,7 @@ class TallystickConversationStore(Connected, ConversationStore):
 
         A retried turn keeps the history that it had loaded. If another turn has been saved since and this one calls a
         tool, the run gets a warning. A strict run is held before a call that the other turn has made too.
+        Neither is checked if the run itself has begun later turns, as a batch does.
 
         Don't use `capture_run_conversation` together with this block. Elsewhere, use it inside the workflow, since it
         captures nothing around a worker.
