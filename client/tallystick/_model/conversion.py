@@ -13,7 +13,7 @@ import enum
 import functools
 import inspect
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeAlias, cast
 from zoneinfo import ZoneInfo
@@ -245,5 +245,7 @@ def _convert_other(value: object, depth: int, dump: _Dump = _dumped) -> JSON:
 
 def _refused(value: object, why: str = "") -> Invalid:
     named = value.__qualname__ if isinstance(value, type) else type(value).__qualname__
+    if isinstance(value, Coroutine):
+        named, why = "coroutine", "write `await` in front of the call that made it, in an `async def` function"
     why = f" ({why})" if why else ""
     return Invalid(f"a value of type {named} cannot be converted to JSON{why}", reason=Reason.INVALID_JSON)
