@@ -42,6 +42,7 @@ class Serialized:
         notes: optional members of the state's `checkpoint` (`state.py`).
         counted: the delta channels that its metadata name. Those with a snapshot in it are not among them.
         versioned: the channels that were ever written.
+        left_out: the fields that it has neither changed nor listed, as a graph does with those that it doesn't know.
     """
 
     id: str
@@ -52,6 +53,7 @@ class Serialized:
     notes: Mapping[str, Any] = field(default_factory=dict)
     counted: frozenset[str] = frozenset()
     versioned: frozenset[str] = frozenset()
+    left_out: frozenset[str] = frozenset()
 
 
 async def put(
@@ -105,6 +107,10 @@ async def mutation(
 ) -> tuple[list[Operation], Newest]:
     """Return the operations that store a new checkpoint of a thread, and the state after them."""
     checkpoint = replace(checkpoint, notes={**checkpoint.notes, **_delta_notes(before, checkpoint)})
+    kept = (checkpoint.left_out - before.delta_channels) & before.channels.keys()
+    if kept and checkpoint.parent == before.id:
+        earlier = {name: before.channels[name].value for name in sorted(kept)}
+        checkpoint = replace(checkpoint, values={**checkpoint.values, **earlier})
     operations, after = await change(client, before, checkpoint)
     if before.token == NO_TOKEN:
         operations += [ops.set("/thread", quote_whole(place.thread_id)), ops.set("/ns", quote_whole(place.ns))]

@@ -88,3 +88,8 @@ def quote_whole(text: str) -> str:
 def digest(text: str) -> str:
     """Return the SHA-256 of any text, in hex."""
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
+
+
+def is_field(channel: str) -> bool:
+    """Return whether a channel is a field of a graph's state, and not one by which LangGraph triggers its nodes."""
+    return not channel.startswith(("branch:", "join:", "__"))

@@ -45,7 +45,7 @@ from tallystick.integrations.langgraph.claims import Claim
 from tallystick.integrations.langgraph.configs import checkpoint_id_of, config_of, may_follow, parent_id
 from tallystick.integrations.langgraph.effect_calls import RunningTasks
 from tallystick.integrations.langgraph.in_flight import InFlight
-from tallystick.integrations.langgraph.names import PREFIX, Names, Place
+from tallystick.integrations.langgraph.names import PREFIX, Names, Place, is_field
 from tallystick.integrations.langgraph.reading import Found, Listing
 from tallystick.integrations.langgraph.state import Cache, Recent
 from tallystick.integrations.langgraph.writes import TaskWrites
@@ -602,6 +602,8 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         ]
         new = [blob for name, value in channels.items() for blob in values.new_blobs(value, old.get(name))]
         self._warnings.check(serde, [*new, record[1]])
+        counted = frozenset(metadata.get("counters_since_delta_snapshot") or ())
+        left_out = checkpoint["channel_versions"].keys() - changed.keys() - channels.keys() - counted
         serialized = checkpoints.Serialized(
             checkpoint["id"],
             parent,
@@ -609,8 +611,9 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             channels,
             complete.get("run_id"),
             notes={} if run is None else run.made_from(parent),
-            counted=frozenset(metadata.get("counters_since_delta_snapshot") or ()),
+            counted=counted,
             versioned=frozenset(checkpoint["channel_versions"]),
+            left_out=frozenset(filter(is_field, left_out) if metadata.get("source") != "fork" else ()),
         )
         return serialized, sum(map(len, [*new, *record]))
 
