@@ -16,7 +16,10 @@ from tallystick.integrations.langgraph.graph_checks import AFTER_MODEL
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 
 Shape: TypeAlias = dict[str, dict[str, Any]]
-"""For `START` and each node, its `next` nodes, the `joins` that it waits for, its `tools` and its `inner` subgraph."""
+"""For `START` and each node, its `next` nodes, the `joins` that it waits for, its `tools` and its `inner` subgraph.
+
+A deferred node also has `defer`.
+"""
 
 SEND_AGAIN: Final = "send the message again in a new run (use agent.start, or agent.run with resume=False)"
 DEPLOY_EARLIER: Final = f"Deploy the earlier graph and retry the run, or {SEND_AGAIN}"
@@ -44,6 +47,7 @@ def shape_of(graph: object) -> Shape:
             "joins": [list(starts) for starts, end in joins if end == name],
             "tools": tools.get(name, []),
             "inner": shape_of(inner.get(name)),
+            **({"defer": True} if name != START and builder.nodes[name].defer else {}),
         }
         for name, own in ends.items()
     }
@@ -52,6 +56,21 @@ def shape_of(graph: object) -> Shape:
 def due_nodes(found: CheckpointTuple | None) -> set[str]:
     """Return the nodes at which a checkpoint continues, and those to which its finished tasks lead."""
     return _led_to(_values(found) if found else [])
+
+
+def broken_join(found: CheckpointTuple, old: Shape, new: Shape) -> str:
+    """Return a node that would lose what its join has stored, or that couldn't read it any more, or else ""."""
+    stored: dict[str, bool] = {}
+    for channel, value in _values(found):
+        if channel.startswith("join:"):  # The join of a deferred node has a pair, which begins with the finished nodes.
+            stored[channel] = stored.get(channel) or bool(value[0] if isinstance(value, list | tuple) else value)
+    for end in sorted(old.keys() & new.keys()):
+        for starts in old[end]["joins"]:
+            if (has_arrivals := stored.get(f"join:{'+'.join(starts)}:{end}")) is None:
+                continue
+            if old[end].get("defer") != new[end].get("defer") if starts in new[end]["joins"] else has_arrivals:
+                return end
+    return ""
 
 
 def guards_before(due: Collection[str], shape: Shape) -> set[str]:
@@ -151,6 +170,8 @@ def change_at(node: str, old: Shape, new: Shape) -> str:
         return "the graph no longer has"
     if bool(old[node]["inner"]) != bool(new[node]["inner"]):
         return "has moved into or out of a subgraph"
+    if old[node].get("defer") != new[node].get("defer"):
+        return "has got or lost defer=True"
     was_after, is_after = _reached(old, node), _reached(new, node)
     for other in sorted((was_after ^ is_after) & old.keys() & new.keys()):
         was_before, is_before = node in _reached(old, other), node in _reached(new, other)

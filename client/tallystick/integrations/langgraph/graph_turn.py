@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias, TypedDict, cast
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.channels import LastValue
-from langgraph.checkpoint.base import Checkpoint
+from langgraph.checkpoint.base import Checkpoint, CheckpointTuple
 from langgraph.errors import GraphRecursionError
 from langgraph.pregel import Pregel
 from langgraph.types import CachePolicy, Command, Interrupt, StateSnapshot
@@ -60,19 +60,21 @@ from tallystick.integrations.langgraph.graph_shape import (
     SEND_AGAIN,
     Shape,
     added_before,
+    broken_join,
     change_at,
     due_nodes,
     lost_edges,
     lost_tools,
     shape_of,
 )
+from tallystick.integrations.langgraph.graph_state import warn_of_lost_types, warn_of_untracked_fields
 from tallystick.integrations.langgraph.graph_tasks import GraphTasks, check_subgraph, check_task_call
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.graph_thread import TurnThread
 from tallystick.integrations.langgraph.graph_timeouts import LateModelError
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
-from tallystick.integrations.langgraph.unfinished_turns import FINISHED, with_tool_results
+from tallystick.integrations.langgraph.unfinished_turns import FINISHED, NextTurn
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import ASK
@@ -129,7 +131,14 @@ async def run_graph(
     node may have been about to check it.
 
     The next turn adds a result for each tool call that was cut off. The thread doesn't record when a tool begins, so
-    even a call that only waited for a permit is reported as one that may have happened.
+    even a call that only waited for a permit is reported as one that may have happened. That isn't done in the memory
+    of a subagent with `checkpointer=True`. A finished tool also keeps the fields that its `Command` has set. If
+    LangGraph discards what any other task has written beside an unfinished one, the next turn gets a warning. The
+    deferred nodes and half-filled joins of an unfinished turn are dropped.
+
+    After a failed attempt, a wait or a crash, a turn continues from its checkpoint. So a tuple in the state becomes a
+    list, a `Counter` becomes a dict, and changes in place are lost. A field with `UntrackedValue` is then empty, and
+    the result never has it, so pass such values in `context`.
 
     A tool call's effect key follows from its id. If it has none, or the model has given that id to several calls, the
     key follows from its arguments. If a task runs again and would replace such a call with one that has other
@@ -273,7 +282,7 @@ class _Turn:
         self._name = ""
         self._checked_answers: dict[str, int] = {}
         self._saver = parts_of(saver).for_workflow(
-            self._before_write, check_subgraph, self._kept_output, self._checked_answers
+            self._before_write, self._after_read, self._kept_output, self._checked_answers
         )
         counts = {name: _value_of_turn(lambda: self._name) for name in _RUN_COUNTS & graph.channels.keys()}
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
@@ -282,6 +291,7 @@ class _Turn:
         self._context_at_start, self._variables = snapshot(context, scope), CapturedVariables(_functions_of(graph))
         self._stored_tasks: set[str] = set()
         self._tasks: GraphTasks | None = None
+        self._next_turn: NextTurn | None = None
         self._checkpoints = 0
         self._thread_id = self._start = self._owner = ""
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
@@ -293,6 +303,8 @@ class _Turn:
         self._defaults = GraphDefaults(scope, graph)
         self._shape = self._stored_shape = shape_of(graph)
         graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
+        for each in graphs:
+            warn_of_untracked_fields(scope.run, each)
         self._has_checks = any(checks_text(name) for each in graphs for name in getattr(each, "nodes", ()))
 
     @property
@@ -497,7 +509,8 @@ class _Turn:
                 unused = {each[0]["key"]: each for of_task in answers.values() for each in of_task}
             value: Any = Command(resume=dict(self._resume(*unused.pop(key)) for key in due)) if due else None
             if not await self._has_begun(scope):
-                value = await with_tool_results(self._graph, self._saver, self._state, self._start, given)
+                self._next_turn = NextTurn(self._graph, self._start, scope.run.warn)
+                value = await self._next_turn.complete_input(self._saver, self._state, given)
             tasks = GraphTasks(
                 scope,
                 self._name,
@@ -697,6 +710,11 @@ class _Turn:
             await self._execution.control.pause(call, failures[part.task], error_line(error, replay.guard), pause_s)
         return True
 
+    def _after_read(self, ns: str, found: CheckpointTuple | None) -> None:
+        if found and self._next_turn and not ns:
+            self._next_turn.drop_triggers(found.checkpoint)
+        check_subgraph(ns, found)
+
     async def _before_write(
         self, place: Place, task: str, raised: Sequence[Interrupt], answers: int, new: Checkpoint | None
     ) -> bool:
@@ -723,6 +741,7 @@ class _Turn:
         self._note_shape()
         self._note_context()
         self._variables.warn_if_changed("a graph's task")
+        warn_of_lost_types(writes)
         check_secrets(self._scope.run, self._saver, writes)
         return self._tasks.continued.without_rival_edges(ns, checkpoint_id, writes) if self._tasks else writes
 
@@ -770,6 +789,8 @@ class _Turn:
         for name in sorted(due):
             if change := change_at(name, old, new):
                 raise Invalid(f"this turn has stopped at the node {name!r}, which {change}. {DEPLOY_EARLIER}")
+        if name := broken_join(found, old, new):
+            raise Invalid(f"this turn has begun a join before the node {name!r}, which has changed. {DEPLOY_EARLIER}")
         if lost := lost_tools(found, old, new):  # Only the model would learn that the call wasn't made.
             raise Invalid(f"this turn calls the tool {min(lost)!r}, which the graph no longer has. {DEPLOY_EARLIER}")
         tasks = (await self._graph.aget_state(config)).tasks

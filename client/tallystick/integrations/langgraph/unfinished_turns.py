@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.channels import LastValue
-from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, PendingWrite
 from langgraph.checkpoint.serde.types import INTERRUPT
 from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
@@ -22,6 +22,7 @@ from tallystick.integrations._loops.loop import (
     NOT_MADE,
     UNRELEASED,
 )
+from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_checks import (
     AFTER_MODEL,
     checks_text,
@@ -39,49 +40,102 @@ FINISHED: Final = "tallystick_finished"
 _StateAt: TypeAlias = Callable[[str], Awaitable[StateSnapshot]]
 
 
-async def with_tool_results(
-    graph: Pregel[Any], saver: BaseCheckpointSaver[Any], state: _StateAt, start: str, given: Any
-) -> Any:
-    """Add results for the tool calls that an unfinished turn has left open, since models refuse such calls.
+class NextTurn:
+    """A turn that is about to begin after the checkpoint `start`, or in a new thread if that is ""."""
 
-    Also add an answer that lacks only its checkpoint, since new input would discard it. The same goes for
-    the changes of a guardrail, and a reply that the guardrails haven't passed is removed.
+    def __init__(self, graph: Pregel[Any], start: str, warn: Callable[[str], None]) -> None:
+        self._graph, self._start, self._warn = graph, start, warn
+        self._follows_unfinished = False
 
-    Args:
-        state: returns the thread's state at a checkpoint, or its newest one for "".
-        start: the checkpoint after which the new turn begins.
-    """
-    try:
-        newest = await state("")
-    except TallystickError:
-        raise
-    except Exception:  # noqa: BLE001 - a reducer refuses the last turn's writes, which new input discards
-        newest = await state(start)
-    if not (start and isinstance(newest.values, dict) and isinstance(given, Mapping | BaseModel)):
-        return given
-    found = await saver.aget_tuple(newest.config)
-    # A snapshot has no task for a node that a deploy has removed.
-    if not (due := {each.name for each in newest.tasks} | (due_nodes(found) - graph.nodes.keys())):
-        return given
-    writes = (found and found.pending_writes) or ()
-    ended = [id_ for _, channel, id_ in writes if channel == FINISHED]
-    # LangChain's middleware asks before any tool starts. Other nodes may interrupt after an effect.
-    is_unapproved = any(each[1] == INTERRUPT for each in writes) and all(name.endswith(AFTER_MODEL) for name in due)
-    missing = partial(_missing_results, ended=ended, text=NOT_MADE if is_unapproved else NO_RESULT)
-    unchecked = unchecked_reply(graph.nodes, newest)
-    is_at_check = any(checks_text(each.name) for each in newest.tasks)
-    for name, messages in (await state(start)).values.items():  # This lacks the results of its tasks.
-        is_added_to = isinstance(messages, list) and not isinstance(graph.channels[name], LastValue)
-        pending = newest.values[name][len(messages) :] if is_added_to else []
-        is_answer = not newest.next and all(isinstance(each, AIMessage) and not each.tool_calls for each in pending)
-        results: list[Any] = missing(messages, pending) + (pending if is_answer else []) if is_added_to else []
-        if is_added_to and name == "messages" and (unchecked or is_at_check):
-            checked = without_reply(newest.values[name], unchecked)
-            results = [*edits(messages, checked), *missing(checked, [])]
-        if results:
+    async def complete_input(self, saver: BaseCheckpointSaver[Any], state: _StateAt, given: Any) -> Any:
+        """Add results for the tool calls that an unfinished turn has left open, since models refuse such calls.
+
+        Also add an answer that lacks only its checkpoint, since new input would discard it. The same goes for
+        the changes of a guardrail, and a reply that the guardrails haven't passed is removed.
+
+        Args:
+            state: returns the thread's state at a checkpoint, or its newest one for "".
+        """
+        try:
+            newest = await state("")
+        except TallystickError:
+            raise
+        except Exception:  # noqa: BLE001 - a reducer refuses the last turn's writes, which new input discards
+            newest = await state(self._start)
+        found = await saver.aget_tuple(newest.config) if self._start else None
+        # A snapshot has no task for a node that a deploy has removed.
+        if not (found and (due := {each.name for each in newest.tasks} | due_nodes(found) - self._graph.nodes.keys())):
+            return given
+        earlier = (await state(self._start)).values  # This lacks the results of its tasks.
+        self._follows_unfinished = True
+        if not (isinstance(newest.values, dict) and isinstance(given, Mapping | BaseModel)):
+            return given
+        writes = found.pending_writes or []
+        added = self._messages(earlier, newest, writes, due)
+        for name, results in added.items():
             own = dict(given).get(name, [])
             given = {**dict(given), name: results + (own if isinstance(own, list) else [own])}
-    return given
+        return self._with_fields_of_tools(given, earlier, newest, writes, added.keys() | {"messages"})
+
+    def drop_triggers(self, loaded: Checkpoint) -> None:
+        """Keep the deferred nodes and half-filled joins of an unfinished turn from running in this one."""
+        if self._follows_unfinished and loaded["id"] == self._start:
+            for name in [each for each in loaded["channel_values"] if each.startswith(("branch:", "join:"))]:
+                del loaded["channel_values"][name]
+                loaded["channel_versions"].pop(name, None)  # Otherwise the saver would keep the old value.
+
+    def _messages(
+        self, earlier: Mapping[str, Any], newest: StateSnapshot, writes: list[PendingWrite], due: set[str]
+    ) -> dict[str, list[Any]]:
+        """Return the messages that have to precede the new input, by their fields."""
+        ended = [id_ for _, channel, id_ in writes if channel == FINISHED]
+        # LangChain's middleware asks before any tool starts. Other nodes may interrupt after an effect.
+        is_unapproved = any(each[1] == INTERRUPT for each in writes) and all(name.endswith(AFTER_MODEL) for name in due)
+        missing = partial(_missing_results, ended=ended, text=NOT_MADE if is_unapproved else NO_RESULT)
+        unchecked = unchecked_reply(self._graph.nodes, newest)
+        is_at_check = any(checks_text(each.name) for each in newest.tasks)
+        added = {}
+        for name, messages in earlier.items():
+            if not isinstance(messages, list) or isinstance(self._graph.channels[name], LastValue):
+                continue
+            pending = newest.values[name][len(messages) :]
+            is_answer = not newest.next and all(isinstance(each, AIMessage) and not each.tool_calls for each in pending)
+            results: list[Any] = missing(messages, pending) + (pending if is_answer else [])
+            if name == "messages" and (unchecked or is_at_check):
+                checked = without_reply(newest.values[name], unchecked)
+                results = [*edits(messages, checked), *missing(checked, [])]
+            if results:
+                added[name] = results
+        return added
+
+    def _with_fields_of_tools(
+        self, given: Any, earlier: Mapping[str, Any], newest: StateSnapshot, writes: list[PendingWrite], kept: set[str]
+    ) -> Any:
+        """Add the fields that a finished tool has set beside its result, and warn of any other discarded write."""
+        builder = getattr(self._graph, "builder", None)
+        inputs, outputs = builder.schemas[builder.input_schema] if builder else {}, self._graph.output_channels
+        of_tools = {task for task, _, value in writes if any(isinstance(each, ToolMessage) for each in _listed(value))}
+        counts = Counter(name for _, name, _ in writes)
+        for task, name, value in writes:
+            if name in kept or name not in _listed(outputs):
+                continue
+            if content_digest(newest.values.get(name)) == content_digest(earlier.get(name)):
+                continue
+            if name in dict(given) and isinstance(self._graph.channels[name], LastValue):
+                continue  # The input would have replaced it.
+            if task in of_tools and counts[name] == 1 and name in inputs and name not in dict(given):
+                given = {**dict(given), name: value}
+            else:
+                self._warn(
+                    "the previous turn of this thread was cut off, so LangGraph discards what the finished tasks of "
+                    f"its last step have written to {name!r}. If that recorded an effect, check whether this turn has "
+                    "repeated it. A step with once_per prevents that"
+                )
+        return given
+
+
+def _listed(value: Any) -> list[Any]:
+    return [*value] if isinstance(value, list | tuple) else [value]
 
 
 def _missing_results(messages: list[Any], pending: list[Any], ended: list[str], text: str) -> list[ToolMessage]:

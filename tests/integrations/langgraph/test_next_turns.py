@@ -1,0 +1,152 @@
+"""What the state of a graph keeps after an unfinished turn, a failed attempt or another version of the graph."""
+
+import asyncio
+from collections import Counter
+from typing import Annotated
+
+import pytest
+from langchain_core.messages import AIMessage, ToolMessage
+from langgraph.channels import UntrackedValue
+from langgraph.graph import END, START, MessagesState, StateGraph
+from langgraph.types import interrupt
+
+import tallystick
+from tallystick.integrations.langgraph import run_graph
+from tests.integrations.durable_scenario import simulate
+from tests.integrations.loop_checks import PROGRAM, execute
+from tests.simulated.workflows.harness import has_status
+
+pytestmark = pytest.mark.slow
+ran = []
+
+
+class Shop(MessagesState):
+    cart: list
+
+
+def said(state):
+    return [each for each in state["messages"] if each.type == "human"][-1].content
+
+
+def node(name, **writes):
+    async def run(state):
+        ran.append(f"{name} {said(state)}")
+        return writes
+
+    return run
+
+
+async def confirm(state):
+    await asyncio.sleep(1)
+    if said(state) == "buy":
+        interrupt("Really?")
+
+
+def only_to_buy(name):
+    return lambda state: name if said(state) == "buy" else END
+
+
+@tallystick.workflow(strict=True)
+async def turn(agent, text):
+    return (await run_graph(agent, PROGRAM["graph"], {"messages": [("user", text)]})).get("cart")
+
+
+def after_cancelled_turn(builder):
+    """Return the cart and the warnings of the turn after one that was cancelled at its question."""
+
+    async def scenario(_cluster, client):
+        async with client.worker(turn):
+            await has_status(await client.agent("ann").start(turn, "buy"), "waiting")
+            second = await client.agent("ann").start(turn, "no", if_busy="interrupt")
+            third = await client.agent("ann").start(turn, "bye")
+            return await third.result(), (await second.info()).warnings
+
+    ran.clear()
+    PROGRAM["graph"] = builder.compile()
+    return simulate(scenario)
+
+
+def test_the_deferred_node_of_a_cancelled_turn_never_runs():
+    graph = StateGraph(Shop).add_node("order", node("order")).add_node(confirm)
+    graph.add_node("charge", node("charge"), defer=True).add_conditional_edges(START, only_to_buy("order"))
+    after_cancelled_turn(graph.add_edge("order", "confirm").add_edge("order", "charge"))
+    assert ran == ["order buy"]
+
+
+def test_its_half_filled_join_does_not_count_for_later_turns():
+    graph = StateGraph(Shop).add_node("passed", node("passed")).add_node("publish", node("publish"))
+    graph.add_sequence([("draft", lambda _: {}), confirm]).add_edge(START, "draft")
+    graph.add_conditional_edges(START, only_to_buy("passed")).add_edge(["passed", "confirm"], "publish")
+    after_cancelled_turn(graph)
+    assert ran == ["passed buy"]
+
+
+@pytest.mark.parametrize("is_tool", [True, False])
+def test_a_write_beside_its_unfinished_task_is_kept_for_a_tool_and_otherwise_reported(is_tool):
+    reply = AIMessage("", tool_calls=[{"name": "add", "args": {}, "id": "1"}] * is_tool)
+    result = [ToolMessage("added", tool_call_id="1")] * is_tool
+    graph = StateGraph(Shop).add_node("model", node("model", messages=[reply])).add_node(confirm)
+    graph.add_node("add", node("add", cart=["apple"], messages=result))
+    graph.add_conditional_edges(START, only_to_buy("model")).add_edge("model", "add").add_edge("model", "confirm")
+    cart, warnings = after_cancelled_turn(graph)
+    assert cart == (["apple"] if is_tool else None)
+    assert ["have written to 'cart'" in each for each in warnings] == [True] * (not is_tool)
+
+
+@pytest.mark.parametrize("durability", ["sync", "async", "exit"])
+def test_a_field_outlasts_a_graph_that_does_not_know_it(saver, durability):
+    def add(state):
+        return {"cart": [*state.get("cart", []), said(state)]}
+
+    new = StateGraph(Shop).add_node(add).add_edge(START, "add").compile(checkpointer=saver)
+    old = StateGraph(MessagesState).add_node("add", lambda _: {}).add_edge(START, "add").compile(checkpointer=saver)
+    for graph, text in ((new, "apple"), (old, "hi"), (old, "hello"), (new, "plum")):
+        config = {"configurable": {"thread_id": "ann"}}
+        state = graph.invoke({"messages": [("user", text)]}, config, durability=durability)
+    assert state["cart"] == ["apple", "plum"]
+
+
+def test_an_untracked_field_gives_a_warning():
+    class State(MessagesState):
+        found: Annotated[list, UntrackedValue]
+
+    graph = StateGraph(State).add_node("search", node("search", found=["a"])).add_edge(START, "search").compile()
+    execute(lambda agent: run_graph(agent, graph, {"messages": [("user", "hi")]}))
+    assert ["'found' of the graph" in each for each in PROGRAM["warnings"]] == [True]
+
+
+@pytest.mark.parametrize(("cart", "lost"), [([("apple", 2)], "tuple"), (Counter("ab"), "Counter"), ([["apple"]], "")])
+def test_a_value_that_a_checkpoint_changes_is_logged(cart, lost, caplog):
+    graph = StateGraph(Shop).add_node("add", node("add", cart=cart)).add_edge(START, "add").compile()
+    execute(lambda agent: run_graph(agent, graph, {"messages": [("user", "hi")]}))
+    assert f"'cart' of a graph has a {lost}" in caplog.text if lost else "of a graph has" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "problem"),
+    [
+        ("deferred", "plain", "defer=True"),
+        ("join", "plain", "has begun a join"),
+        ("join", "deferred join", "has begun a join"),
+        ("deferred join", "join", "has begun a join"),
+        ("deferred join", "deferred join", ""),
+    ],
+)
+def test_a_deploy_cannot_drop_a_node_that_was_waiting(old, new, problem):
+    def deploy(kind):
+        graph = StateGraph(Shop).add_sequence([("order", node("order")), confirm]).add_edge(START, "order")
+        graph.add_node("invoice", node("invoice"), defer="deferred" in kind)
+        PROGRAM["graph"] = graph.add_edge(["order", "confirm"] if "join" in kind else "order", "invoice").compile()
+
+    async def scenario(_cluster, client):
+        async with client.worker(turn):
+            await has_status(run := await client.agent("ann").start(turn, "buy"), "waiting")
+            deploy(new)
+            assert problem in (await client.check_runs(turn))[0].problem
+            await client.answer((await anext(client.questions())).id, value=True)
+            await has_status(run, "failed" if problem else "done")
+
+    ran.clear()
+    deploy(old)
+    simulate(scenario)
+    assert ran == ["order buy", *["invoice buy"] * (not problem)]
