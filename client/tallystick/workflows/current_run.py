@@ -28,6 +28,8 @@ class CurrentRun:
         agent: The agent that the run's function got, which is a blocking one if that function is. A durable agent's
             tool or node gets a blocking one if it is a plain `def`. A `def` step under `asyncio.to_thread` gets the
             async agent and can't await it, so let that step return what the workflow should send or save.
+            Up to 256 plain tools or graph nodes of a worker can wait in the agent's calls, besides those that fit
+            into the default thread pool. Further ones start when a wait ends, and their run keeps its worker meanwhile.
         id: The id of the run. For a run of a plain function, it is the prefix of the names of its steps.
         workflow: The name of the workflow, or "" for a run of a plain function.
         attempt: The number of the step's attempt, from 1. A workflow counts across restarts, and a plain run doesn't.

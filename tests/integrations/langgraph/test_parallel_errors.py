@@ -12,6 +12,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.langgraph.test_run_graph_mishaps import Script, calling
 from tests.integrations.parallel_errors import ParallelErrors
+from tests.integrations.waiting_threads import check_waiting_tools
 
 
 class Ordering(Script):
@@ -48,3 +49,8 @@ class TestParallelErrors(ParallelErrors):
     def test_the_first_error_of_two_nodes_ends_the_turn(self):
         self.turn = in_nodes
         self.test_the_first_of_two_errors_ends_the_turn()
+
+
+@pytest.mark.slow
+async def test_waiting_tools_do_not_use_up_their_pool(endpoints, namespace):
+    await check_waiting_tools(endpoints, namespace, ordering)

@@ -21,6 +21,7 @@ from tests.integrations.parallel_errors import ParallelToolSteps
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.subagent_limits import ONE
 from tests.integrations.unchecked_replies import check_interrupted_prompt
+from tests.integrations.waiting_threads import check_waiting_tools
 from tests.simulated.workflows.harness import has_status
 from tests.wait import WITHIN_S, until
 
@@ -214,3 +215,8 @@ def test_an_interrupted_message_is_saved_unless_a_hook_may_still_be_checking_it(
             await store.save(await bot.run("hi", conversation=loaded))
 
     check_interrupted_prompt(checked_turn, conversation, is_saved=hook is Before)
+
+
+@pytest.mark.slow
+async def test_waiting_tools_do_not_use_up_their_pool(endpoints, namespace):
+    await check_waiting_tools(endpoints, namespace, ordering)

@@ -16,7 +16,6 @@ from functools import cached_property, partial
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet
 
-from tallystick._blocking.portal import BorrowedPortal
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
 from tallystick._model.outline import outline
@@ -51,6 +50,7 @@ from tallystick.integrations._loops.ports import PortCheck
 from tallystick.integrations._loops.races import check_race, take_count
 from tallystick.integrations._loops.remembered_end import RememberedEnd
 from tallystick.integrations._loops.series import Series
+from tallystick.integrations._loops.tool_portal import ToolPortal
 from tallystick.integrations._loops.uncounted_calls import note_durable_loop, watching_calls
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import APPROVAL, is_of_program
@@ -222,7 +222,7 @@ class Loop:
             if only_asks:  # The loop sees to this answer, and not a tool around it.
                 _scope().on_call = lambda _action: None
             elif may_suspend or is_tool:
-                _scope().blocking_agent = partial(_blocking_agent, BorrowedPortal(), outer.run.cancels.new_task())
+                _scope().blocking_agent = partial(_blocking_agent, ToolPortal(), outer.run.cancels.new_task())
             work = partial(call_checked, _scope(), label, body) if is_tool and outer.run.workflow else body
             execution = execution_of(outer)
             has_limit = bool(self.options and self.options.model.limit)
@@ -716,7 +716,7 @@ def open_loop(
         FRAMEWORK_LOOPS.set(around)  # A token would be refused if the garbage collector closes the coroutine.
 
 
-def _blocking_agent(portal: BorrowedPortal, parent: PoolTask) -> object:
+def _blocking_agent(portal: ToolPortal, parent: PoolTask) -> object:
     from tallystick._blocking.twins import SyncAgent  # It is slow to import, and async tools don't need it.
 
     run = _scope().run

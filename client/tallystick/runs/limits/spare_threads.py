@@ -1,4 +1,4 @@
-"""Keeps threads that wait for permits from blocking the default pool of an event loop, which the holders may need."""
+"""Keeps waiting threads from blocking the default pool of an event loop, which the work that they wait for may need."""
 
 from __future__ import annotations
 
@@ -16,6 +16,9 @@ from tallystick.runs.limits.limit_block import AROUND
 MODEL_JOBS: Final[ContextVar[set[Future[object]] | None]] = ContextVar("tallystick_model_jobs", default=None)
 """The `jobs` of the permit for the last model call of a graph. Its code has no scope, so `AROUND` lacks that permit."""
 
+REPLACED_THREADS: Final = 256
+"""At most this many threads of a worker stand in for those of plain tools and graph nodes that wait."""
+
 _TAKEN: Final = object()
 _of_loop: Final[WeakValueDictionary[int, SpareThreads]] = WeakValueDictionary()
 
@@ -32,6 +35,9 @@ class SpareThreads:
         self.holding_scopes: Final = WeakSet[object]()
         self._plain, self._waiters = loop.run_in_executor, 0
         self._offers: dict[object, Callable[[], object]] = {}
+        self._queued: dict[object, Callable[[], bool]] = {}
+        """For each job that may still be queued, the function that gives it a thread of its own."""
+        self.long_waits = self._stand_ins = 0
         self._pools = WeakValueDictionary[object, ThreadPoolExecutor]()
         vars(loop)["run_in_executor"] = self._run_in_executor
 
@@ -45,7 +51,23 @@ class SpareThreads:
         finally:
             self._waiters -= 1
 
+    @contextmanager
+    def standing_in(self) -> Iterator[None]:
+        """Do the same for a wait that may last days. Another thread takes this one's place in the pool meanwhile."""
+        self.long_waits += 1
+        try:
+            with self.waiting():
+                yield
+        finally:
+            self.long_waits -= 1
+
+    def _end_stand_in(self, _job: object) -> None:
+        self._stand_ins -= 1
+        self._make_offers()
+
     def _make_offers(self) -> None:
+        while self._queued and self._stand_ins < min(self.long_waits, REPLACED_THREADS):
+            self._stand_ins += self._queued.pop(next(iter(self._queued)))()
         for job in list(self._offers) if self._waiters else ():
             self._offers.pop(job)()
 
@@ -79,9 +101,18 @@ class SpareThreads:
                 _forward(context.run(lambda: self._plain(pool, run_once)), result)
                 result.add_done_callback(lambda _: pool)  # The thread ends once no job refers to its pool.
 
+        def stand_in() -> bool:
+            if not unclaimed:
+                return False
+            pool = ThreadPoolExecutor(1, "tallystick-spare")
+            _forward(own := context.run(lambda: self._plain(pool, run_once)), result)
+            own.add_done_callback(self._end_stand_in)
+            pool.shutdown(wait=False)
+            return True
+
         _forward(first, result)
-        self._offers[job] = offer
-        result.add_done_callback(lambda _: self._offers.pop(job, None))
+        self._offers[job], self._queued[job] = offer, stand_in
+        result.add_done_callback(lambda _: (self._offers.pop(job, None), self._queued.pop(job, None)))
         self._make_offers()
         return result
 
