@@ -150,3 +150,17 @@ def test_a_deploy_cannot_drop_a_node_that_was_waiting(old, new, problem):
     deploy(old)
     simulate(scenario)
     assert ran == ["order buy", *["invoice buy"] * (not problem)]
+
+
+def test_a_subgraph_with_a_memory_gets_a_result_for_its_open_call():
+    async def model(state):
+        ran.append([each.type for each in state["messages"]])
+        return {"messages": [AIMessage("", tool_calls=[{"name": "pay", "args": {}, "id": "1"}] * (len(ran) == 1))]}
+
+    inner = StateGraph(MessagesState).add_sequence([model, confirm]).add_edge(START, "model").compile(checkpointer=True)
+
+    async def delegate(state):
+        await inner.ainvoke({"messages": [("user", said(state))]})
+
+    after_cancelled_turn(StateGraph(Shop).add_node(delegate).add_edge(START, "delegate"))
+    assert ran[-1] == ["human", "ai", "tool", "human", "ai", "human"]

@@ -74,7 +74,7 @@ from tallystick.integrations.langgraph.graph_thread import TurnThread
 from tallystick.integrations.langgraph.graph_timeouts import LateModelError
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
-from tallystick.integrations.langgraph.unfinished_turns import FINISHED, NextTurn
+from tallystick.integrations.langgraph.unfinished_turns import FINISHED, NextTurn, complete_subgraph
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import ASK
@@ -131,10 +131,10 @@ async def run_graph(
     node may have been about to check it.
 
     The next turn adds a result for each tool call that was cut off. The thread doesn't record when a tool begins, so
-    even a call that only waited for a permit is reported as one that may have happened. That isn't done in the memory
-    of a subagent with `checkpointer=True`. A finished tool also keeps the fields that its `Command` has set. If
-    LangGraph discards what any other task has written beside an unfinished one, the next turn gets a warning. The
-    deferred nodes and half-filled joins of an unfinished turn are dropped.
+    even a call that only waited for a permit is reported as one that may have happened. A finished tool also keeps the
+    fields that its `Command` has set. If LangGraph discards what any other task has written beside an unfinished one,
+    the next turn gets a warning, unless that task was in a subgraph. The deferred nodes and half-filled joins of an
+    unfinished turn are dropped.
 
     After a failed attempt, a wait or a crash, a turn continues from its checkpoint. So a tuple in the state becomes a
     list, a `Counter` becomes a dict, and changes in place are lost. A field with `UntrackedValue` is then empty, and
@@ -713,6 +713,8 @@ class _Turn:
     def _after_read(self, ns: str, found: CheckpointTuple | None) -> None:
         if found and self._next_turn and not ns:
             self._next_turn.drop_triggers(found.checkpoint)
+        elif found and ns and found.metadata.get(_TURN, self._name) != self._name:
+            complete_subgraph(found)
         check_subgraph(ns, found)
 
     async def _before_write(

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.channels import LastValue
-from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, PendingWrite
+from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, CheckpointTuple, PendingWrite
 from langgraph.checkpoint.serde.types import INTERRUPT
 from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
@@ -80,18 +80,13 @@ class NextTurn:
     def drop_triggers(self, loaded: Checkpoint) -> None:
         """Keep the deferred nodes and half-filled joins of an unfinished turn from running in this one."""
         if self._follows_unfinished and loaded["id"] == self._start:
-            for name in [each for each in loaded["channel_values"] if each.startswith(("branch:", "join:"))]:
-                del loaded["channel_values"][name]
-                loaded["channel_versions"].pop(name, None)  # Otherwise the saver would keep the old value.
+            _drop_triggers(loaded)
 
     def _messages(
         self, earlier: Mapping[str, Any], newest: StateSnapshot, writes: list[PendingWrite], due: set[str]
     ) -> dict[str, list[Any]]:
         """Return the messages that have to precede the new input, by their fields."""
-        ended = [id_ for _, channel, id_ in writes if channel == FINISHED]
-        # LangChain's middleware asks before any tool starts. Other nodes may interrupt after an effect.
-        is_unapproved = any(each[1] == INTERRUPT for each in writes) and all(name.endswith(AFTER_MODEL) for name in due)
-        missing = partial(_missing_results, ended=ended, text=NOT_MADE if is_unapproved else NO_RESULT)
+        missing = partial(_missing_results, writes=writes, due=due)
         unchecked = unchecked_reply(self._graph.nodes, newest)
         is_at_check = any(checks_text(each.name) for each in newest.tasks)
         added = {}
@@ -134,12 +129,35 @@ class NextTurn:
         return given
 
 
+def complete_subgraph(found: CheckpointTuple) -> None:
+    """Give results to the open calls that an earlier turn has left in the memory of a subgraph."""
+    if not (due := due_nodes(found)):
+        return
+    writes, values = found.pending_writes or [], found.checkpoint["channel_values"]
+    if isinstance(messages := values.get("messages"), list):
+        pending = [each for _, name, value in writes if name == "messages" for each in _listed(value)]
+        messages += _missing_results(messages, pending, writes, due)
+    _drop_triggers(found.checkpoint)
+
+
+def _drop_triggers(checkpoint: Checkpoint) -> None:
+    for name in [each for each in checkpoint["channel_values"] if each.startswith(("branch:", "join:"))]:
+        del checkpoint["channel_values"][name]
+        checkpoint["channel_versions"].pop(name, None)  # Otherwise the saver would keep the old value.
+
+
 def _listed(value: Any) -> list[Any]:
     return [*value] if isinstance(value, list | tuple) else [value]
 
 
-def _missing_results(messages: list[Any], pending: list[Any], ended: list[str], text: str) -> list[ToolMessage]:
+def _missing_results(
+    messages: list[Any], pending: list[Any], writes: list[PendingWrite], due: set[str]
+) -> list[ToolMessage]:
     """Return a result for each open call of the last reply: the one that its tool has stored, or else what is known."""
+    ended = [id_ for _, channel, id_ in writes if channel == FINISHED]
+    # LangChain's middleware asks before any tool starts. Other nodes may interrupt after an effect.
+    is_unapproved = any(each[1] == INTERRUPT for each in writes) and all(name.endswith(AFTER_MODEL) for name in due)
+    text = NOT_MADE if is_unapproved else NO_RESULT
     answered = [*itertools.takewhile(lambda each: isinstance(each, ToolMessage), reversed(messages))]
     reply = messages[-len(answered) - 1] if len(answered) < len(messages) else None
     calls = Counter(call["id"] for call in reply.tool_calls) if isinstance(reply, AIMessage) else Counter()
