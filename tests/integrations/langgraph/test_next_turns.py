@@ -42,6 +42,10 @@ async def confirm(state):
         interrupt("Really?")
 
 
+async def add_to_cart(state):
+    return {"cart": [*state.get("cart", []), said(state)]}
+
+
 def only_to_buy(name):
     return lambda state: name if said(state) == "buy" else END
 
@@ -164,3 +168,59 @@ def test_a_subgraph_with_a_memory_gets_a_result_for_its_open_call():
 
     after_cancelled_turn(StateGraph(Shop).add_node(delegate).add_edge(START, "delegate"))
     assert ran[-1] == ["human", "ai", "tool", "human", "ai", "human"]
+
+
+@pytest.mark.parametrize(
+    ("way", "is_node"), [("error", False), ("question", False), ("inner question", False), ("inner question", True)]
+)
+def test_that_subgraph_gets_its_input_when_the_outer_graph_continues(way, is_node):
+    async def disturb(state):
+        if said(state) == "two" and way != "error":
+            interrupt("Really?")
+        elif said(state) == "two" and not ran:
+            ran.append("failed")
+            raise ConnectionError("down")
+
+    async def reply(state):
+        if way == "inner question":
+            await disturb(state)
+        return await add_to_cart(state)
+
+    async def delegate(state):
+        if way != "inner question":
+            await disturb(state)
+        return {"cart": (await inner.ainvoke({"messages": [("user", said(state))]}))["cart"]}
+
+    async def body(agent):
+        return [(await run_graph(agent, outer, {"messages": [("user", each)]}))["cart"] for each in ("one", "two", "3")]
+
+    ran.clear()
+    inner = StateGraph(Shop).add_node(reply).add_edge(START, "reply").compile(checkpointer=True)
+    outer = StateGraph(Shop).add_node("inner", inner if is_node else delegate)
+    outer = outer.add_edge(START, "inner").compile()
+    assert execute(body, [True] * (way != "error")) == [["one"], ["one", "two"], ["one", "two", "3"]]
+
+
+@pytest.mark.parametrize("fails_first", [True, False])
+def test_it_gets_each_input_of_one_turn_once(fails_first):
+    async def delegate(state):
+        number = len(state["messages"])
+        if number == 2 and fails_first and not ran:
+            ran.append("failed")
+            raise ConnectionError("down")
+        cart = (await inner.ainvoke({"messages": [("user", str(number))]}))["cart"]
+        if number == 2 and not ran:
+            ran.append("failed")
+            raise ConnectionError("down")
+        return {"cart": cart, "messages": [("ai", "next")]}
+
+    ran.clear()
+    inner = StateGraph(Shop).add_node("add", add_to_cart)
+    inner = inner.add_edge(START, "add").compile(checkpointer=True)
+    outer = StateGraph(Shop).add_node(delegate).add_edge(START, "delegate")
+    outer = outer.add_conditional_edges("delegate", lambda state: END if len(state["messages"]) > 2 else "delegate")
+
+    async def body(agent):
+        return (await run_graph(agent, outer.compile(), {"messages": [("user", "go")]}))["cart"]
+
+    assert execute(body) == ["1", "2"]

@@ -201,6 +201,11 @@ class GraphTasks(BaseCallbackHandler):
             for run_id in list(self._open):
                 self._end(run_id, asyncio.CancelledError())
 
+    def starting_input(self) -> object:
+        """Return the input of the subgraph that is reading its checkpoint, or None if a node only reads a state."""
+        run_id, given = _LAST_INPUT.get() or (None, None)
+        return cast("list[object]", given)[1] if run_id in self._started and run_id not in self._open else None
+
     def check_input(self, ns: str, found: CheckpointTuple | None, run_id: UUID, given: object) -> None:
         """Check a subgraph that has read its checkpoint. LangGraph knows a task's subgraphs only by their order."""
         if (task := self._parts.get(ns) or self._parts.get(ns.rpartition("|")[0])) is None:

@@ -74,7 +74,7 @@ from tallystick.integrations.langgraph.graph_thread import TurnThread
 from tallystick.integrations.langgraph.graph_timeouts import LateModelError
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
-from tallystick.integrations.langgraph.unfinished_turns import FINISHED, NextTurn, complete_subgraph
+from tallystick.integrations.langgraph.unfinished_turns import FINISHED, NextTurn, is_of_earlier_step, prepare_subgraph
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import ASK
@@ -713,8 +713,9 @@ class _Turn:
     def _after_read(self, ns: str, found: CheckpointTuple | None) -> None:
         if found and self._next_turn and not ns:
             self._next_turn.drop_triggers(found.checkpoint)
-        elif found and ns and found.metadata.get(_TURN, self._name) != self._name:
-            complete_subgraph(found)
+        has_memory = bool(ns) and ":" not in ns  # The namespace of any other subgraph has the id of its task.
+        if found and has_memory and (found.metadata.get(_TURN) != self._name or is_of_earlier_step(found)):
+            prepare_subgraph(found, self._tasks and self._tasks.starting_input(), self._saver)
         check_subgraph(ns, found)
 
     async def _before_write(

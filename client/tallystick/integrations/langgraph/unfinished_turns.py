@@ -9,11 +9,13 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, CheckpointTuple, PendingWrite
 from langgraph.checkpoint.serde.types import INTERRUPT
+from langgraph.constants import START
 from langgraph.pregel import Pregel
-from langgraph.types import StateSnapshot
+from langgraph.types import Command, StateSnapshot
 from pydantic import BaseModel
 
 from tallystick.errors import TallystickError
@@ -129,15 +131,27 @@ class NextTurn:
         return given
 
 
-def complete_subgraph(found: CheckpointTuple) -> None:
-    """Give results to the open calls that an earlier turn has left in the memory of a subgraph."""
-    if not (due := due_nodes(found)):
+def is_of_earlier_step(found: CheckpointTuple) -> bool:
+    """Return whether a subgraph has ended at this checkpoint when its calling graph was at another one than now."""
+    parents = (var_child_runnable_config.get() or {}).get("configurable", {}).get("checkpoint_map")
+    has_ended = found.metadata.get("source") == "loop" and not due_nodes(found)
+    return has_ended and bool(parents) and found.metadata.get("parents", parents) != parents
+
+
+def prepare_subgraph(found: CheckpointTuple, given: object, saver: BaseCheckpointSaver[Any]) -> None:
+    """Let a subgraph that has a memory take new input, in the checkpoint that an earlier call has left."""
+    if given is None or isinstance(given, Command):
         return
-    writes, values = found.pending_writes or [], found.checkpoint["channel_values"]
-    if isinstance(messages := values.get("messages"), list):
-        pending = [each for _, name, value in writes if name == "messages" for each in _listed(value)]
-        messages += _missing_results(messages, pending, writes, due)
-    _drop_triggers(found.checkpoint)
+    checkpoint, writes = found.checkpoint, found.pending_writes or []
+    values, versions = checkpoint["channel_values"], checkpoint["channel_versions"]
+    version = saver.get_next_version(max(versions.values(), default=None), None)
+    if due := due_nodes(found):
+        if isinstance(messages := values.get("messages"), list):
+            pending = [each for _, name, value in writes if name == "messages" for each in _listed(value)]
+            messages += _missing_results(messages, pending, writes, due)
+        _drop_triggers(checkpoint)
+    # If the outer graph continues, LangGraph ignores the subgraph's input, and would return its earlier answer.
+    values[START], versions[START], checkpoint["updated_channels"] = given, version, [START]
 
 
 def _drop_triggers(checkpoint: Checkpoint) -> None:
