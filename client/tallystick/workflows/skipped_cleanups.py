@@ -58,7 +58,7 @@ class SkippedCleanups:
                 )
         elif _handles_error(call) and (may_undo or not FRAMEWORK_LOOPS.get()):
             self._in_handler = call.label
-        elif has_begun and call.step and replay.is_effect(call):
+        elif has_begun and (call.step or call.once_step) and replay.is_effect(call):
             self.effect_is_interrupted(call.label)
 
     def effect_is_interrupted(self, label: str) -> None:

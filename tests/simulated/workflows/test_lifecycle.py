@@ -461,3 +461,24 @@ async def test_every_run_of_a_chain_has_the_usage_of_all_later_ones(cluster, cli
         sums = {int(each.id): each.usage["runs"] async for each in client.runs(prefix="link")}
         assert sums == {left: 2 * left + 1 for left in range(24) if (left + 1) % 3 >= deleted}
         await client.agent(f"link{deleted}").delete()
+
+
+@tallystick.step(name="slow_payment", once_per="order")
+async def pay_slowly(order, *, effect_key):
+    happened.append("paying")
+    await asyncio.sleep(100)
+
+
+@tallystick.workflow
+async def pays_slowly(agent):
+    await pay_slowly(7)
+
+
+@simulated()
+async def test_a_cancel_logs_the_step_with_once_per_that_it_interrupts(cluster, client, caplog):
+    async with client.worker(pays_slowly):
+        run = await client.agent("a").start(pays_slowly)
+        await has_happened("paying")
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert "has interrupted slow_payment, so check" in caplog.text
