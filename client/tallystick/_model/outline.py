@@ -21,7 +21,7 @@ SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)
 
 def outline(root: object, limit: int = OUTLINED_VALUES) -> list[str]:
     """Describe an object's data from the top down, with at most `limit` values. Connections in it aren't entered."""
-    values, found = [getattr(root, "__dict__", root)], []
+    values, found = [root if is_handle(root) else getattr(root, "__dict__", root)], []
     for value in values:
         data = getattr(value, "__dict__", value) if is_record(value) else value
         if is_model(value):  # Its cached properties are no change.
@@ -36,6 +36,11 @@ def outline(root: object, limit: int = OUTLINED_VALUES) -> list[str]:
         else:
             found.append(str(data) if isinstance(data, SCALARS) else type(data).__name__)
     return found
+
+
+def is_handle(value: object) -> bool:
+    """Return whether a value is an object such as an agent or a client, whose attributes are no data of the program."""
+    return type(value).__module__.startswith("tallystick.") and not is_record(value)
 
 
 def is_record(value: object) -> bool:

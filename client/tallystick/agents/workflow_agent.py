@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any, Final, cast
 
 from tallystick._model.conversion import encode_object, to_json
@@ -44,6 +45,8 @@ class WorkflowAgent(Agent):
             return await super().read(**options)
         execution, scope = found
         snapshot: Snapshot | None = None
+        if scope.inside:
+            execution.parallel_writes.note_read(scope)
 
         async def first_read(_key: str) -> JSON:
             nonlocal snapshot
@@ -150,8 +153,12 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
         matched = found[0].saves.next_digest() if label == SAVE else ""
         overwrites, is_stale = found[0].overwrites, found[0].retries and found[0].saves.replayed_reads
         replaced = self._replaced_by(write, args, options) if is_stale else {}
+        parallel, tool = found[0].parallel_writes, found[1] if found[1].inside else None
+        set_by_tool = [*self._replaced_by(write, args, options)] if tool else []
 
         async def once(key: str) -> JSON:
+            if tool:
+                parallel.check(tool, set_by_tool)
             if replaced:
                 await self._check_overwrite(overwrites, replaced)
                 replaced.clear()
@@ -165,9 +172,11 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
 
         given = [args, {name: value for name, value in options.items() if name != "timeout_s"}]
         values = Values(given, identity := to_json(given), is_sent=False)
-        result = await found[0].run.record(
-            found[1], label, identity, once, target=self.name, digest=matched, values=values
-        )
+        paths = [*set_by_tool, *(each.path for each in args if isinstance(each, Operation))]
+        with parallel.writing(tool, paths) if tool else nullcontext():
+            result = await found[0].run.record(
+                found[1], label, identity, once, target=self.name, digest=matched, values=values
+            )
         overwrites.replayed.update(replaced)
         return from_json(_result_type(write), result)
 

@@ -55,7 +55,7 @@ from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.hold import Hold
 from tallystick.workflows.new_errors import stored_traceback
 from tallystick.workflows.output import Output, OutputWriter
-from tallystick.workflows.overwrites import ContextReads, Overwrites
+from tallystick.workflows.overwrites import ContextReads, Overwrites, ParallelWrites
 from tallystick.workflows.restores import Restore
 from tallystick.workflows.retry import HeldClaim, Retry
 from tallystick.workflows.saves import Saves
@@ -193,6 +193,7 @@ class Execution:
         self.tool_children: Final = ToolChildren(self.store, self._replay.notes)
         self.saves: Final = Saves(self._replay)
         self.overwrites: Final = Overwrites(stored.agent, self._replay.notes)
+        self.parallel_writes: Final = ParallelWrites(self._replay.notes)
         self.context_reads: Final = ContextReads()
 
     # For the worker

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import itertools
+import math
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Final, cast
+from weakref import WeakKeyDictionary
 
 from tallystick._model.json import JSON, decode, encode, pointer, split_pointer
 from tallystick._model.log import Operation, OperationKind, Snapshot
 from tallystick._rpc.selection import MISSING, value_at
 from tallystick.runs.notes import Notes
+from tallystick.runs.scope import Scope
 
 _KEPT_READS: Final = 32
 """An execution keeps its reads of this many contexts."""
+_KEPT_WRITES: Final = 100
+"""A tool's write is compared with this many of the latest writes of tools."""
 
 
 def replaced_by(operations: Iterable[Operation]) -> dict[str, object]:
@@ -67,6 +76,51 @@ class Overwrites:
                 )
                 await self._notes.write()
                 return
+
+
+class ParallelWrites:
+    """Notices that a tool replaces a value which another tool of the run has changed since the first one read it."""
+
+    def __init__(self, notes: Notes) -> None:
+        self._notes, self._clock = notes, itertools.count(1)
+        self._read_at: WeakKeyDictionary[Scope, int] = WeakKeyDictionary()
+        self._writes: deque[_Write] = deque(maxlen=_KEPT_WRITES)
+
+    def note_read(self, tool: Scope) -> None:
+        """Record that a tool begins to read the state."""
+        self._read_at[tool] = next(self._clock)
+
+    @contextmanager
+    def writing(self, tool: Scope, paths: Iterable[str]) -> Iterator[None]:
+        """Record that the block changes these paths for a tool. A read that begins before its end may miss that."""
+        self._writes.append(write := _Write(tool.id, [*paths]))
+        try:
+            yield
+        finally:
+            write.ended_at = next(self._clock)
+
+    def check(self, tool: Scope, replaced: Iterable[str]) -> None:
+        """Warn before a new write replaces such a value."""
+        read_at = self._read_at.get(tool, math.inf)
+        others = [each for each in self._writes if each.ended_at > read_at and each.tool != tool.id]
+        missed, own = {path for each in others for path in each.paths}, {*replaced}
+        if missed & _with_parents(own) or own & _with_parents(missed):
+            self._notes.warn(
+                "a tool has read the agent's state, and has then replaced a value that a parallel tool had changed "
+                "meanwhile, so that change may be lost. Write with `ops.append` or `ops.increment`, or in a step with "
+                "a `state` parameter"
+            )
+
+
+def _with_parents(paths: Iterable[str]) -> set[str]:
+    return {pointer(*tokens[:count]) for tokens in map(split_pointer, paths) for count in range(len(tokens) + 1)}
+
+
+@dataclass
+class _Write:
+    tool: str
+    paths: list[str]
+    ended_at: float = math.inf
 
 
 class ContextReads:

@@ -19,7 +19,7 @@ from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._model.outline import OUTLINED_VALUES, SCALARS, is_record
+from tallystick._model.outline import OUTLINED_VALUES, SCALARS, is_handle, is_record
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN
@@ -117,6 +117,8 @@ def _digest(context: object, own_package: str, *, is_whole: bool) -> str:
             found.append((path, len(value)))
             if not isinstance(value, set):
                 parts = enumerate(value.items() if isinstance(value, dict) else value)
+        elif is_handle(value):
+            continue
         elif is_record(value) or value is context:
             parts = _attributes(value, with_private=is_whole)
         elif is_object := objects_left > 0:
