@@ -35,7 +35,8 @@ class MissedTurns:
                     await client.agent("ann").run(other, text)
                 await run.retry()
                 await then(run)
-                return [each for each in (await run.info()).warnings if "without seeing the turns" in each]
+                PROGRAM["warnings"] = (await run.info()).warnings
+                return [each for each in PROGRAM["warnings"] if "without seeing the turns" in each]
 
         PROGRAM.update(body=body, turn=self.saved_turn)
         return simulate(scenario)
@@ -65,3 +66,4 @@ class MissedTurns:
     @pytest.mark.parametrize("later", [[], ["hello"]])
     def test_a_retry_that_calls_a_tool_warns_of_any_other_later_turn(self, later, deadline_s):
         assert len(self._retry_after(later, lambda run: run.result(), deadline_s)) == len(later)
+        assert sum("keeps the note that a tool call" in each for each in PROGRAM["warnings"]) == (deadline_s > 1)

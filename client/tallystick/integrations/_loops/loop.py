@@ -81,6 +81,11 @@ NO_RESULT: Final = "The turn ended before this call had a result. Its effect may
 NOT_MADE: Final = "The turn ended before this call could begin, so it has not been made."
 UNRELEASED: Final = "This call has finished, but the turn ended before its result was released."
 
+KEPT_PLACEHOLDER: Final = (
+    "a turn was saved when it was cut off, and has now continued. Its conversation keeps the note that a tool call had "
+    "no result, so later turns know that call's real outcome only from the final reply. Check whether that is enough"
+)
+
 _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, however they are escaped.
 
 SCOPES_WITH_LOOPS: Final[WeakSet[Scope]] = WeakSet()

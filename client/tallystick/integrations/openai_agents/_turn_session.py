@@ -13,7 +13,14 @@ from agents.memory import resolve_session_limit
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.integrations._loops.loop import NO_RESULT, Loop, model_output_digest
+from tallystick.integrations._loops.loop import (
+    KEPT_PLACEHOLDER,
+    NO_RESULT,
+    NOT_MADE,
+    UNRELEASED,
+    Loop,
+    model_output_digest,
+)
 from tallystick.integrations._loops.missed_turns import MissedCalls
 from tallystick.integrations.openai_agents._copies import parsed_arguments
 from tallystick.integrations.openai_agents._saved_turns import SavedTurns
@@ -135,8 +142,16 @@ class TurnSession:
         if self._has_ended:
             if self._writes and None not in self._writes and await self._read_once("cleared", self._lacks_parts):
                 items = whole
+            if items is not whole and self._loop.scope and self._has_outdated_result(whole):
+                self._loop.scope.run.replay.notes.warn(KEPT_PLACEHOLDER)
             await self._add(None, items)
             await self._saved.store_stand_in()
+
+    def _has_outdated_result(self, whole: list[Any]) -> bool:
+        """Return whether a part of the turn has a placeholder for a tool call that has a real result by now."""
+        parts: list[Any] = [each for part, (items, _) in self._writes.items() if part for each in items]
+        cut = {each["call_id"] for each in parts if each.get("output") in (NO_RESULT, NOT_MADE, UNRELEASED)}
+        return any(each.get("call_id") in cut and each not in parts for each in whole if "output" in each)
 
     async def _add_part(self, part: str, rest: list[TResponseInputItem], whole: list[TResponseInputItem]) -> None:
         async def choose() -> object:

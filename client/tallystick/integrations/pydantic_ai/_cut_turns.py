@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from itertools import dropwhile
+from collections.abc import Container
+from itertools import dropwhile, takewhile
 from typing import Final
 from weakref import WeakKeyDictionary
 
 from pydantic_ai import Conversation
 from pydantic_ai.conversation_store import ConversationEntry, ConversationStore
-from pydantic_ai.messages import ModelMessage
+from pydantic_ai.messages import ModelMessage, ToolReturnPart
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick.integrations._loops.loop import KEPT_PLACEHOLDER, NO_RESULT, NOT_MADE, UNRELEASED
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope, outside_runs
 
@@ -51,6 +53,8 @@ async def save_rest(
     async def append(_key: str) -> JSON:
         with outside_runs():
             newest = await store.load(name, scope=scope) or Conversation(conversation_id=name)
+            if _placeholders(newest.messages, replies) - _placeholders(messages, replies):
+                notes.warn(KEPT_PLACEHOLDER)
             if add_rest(newest, turn, messages):
                 entries.extend(await store.save(newest, scope=scope))
         return None
@@ -64,6 +68,19 @@ async def save_rest(
     complete = sum(each.kind == "response" and each.state != "interrupted" for each in messages)
     await caller.run.record(caller, "conversation/part", [name, first, complete], append)
     return entries
+
+
+def _placeholders(messages: list[ModelMessage], replies: Container[str]) -> set[tuple[str, str]]:
+    """Return the tool calls of these replies that have a placeholder as their result, each with its reply."""
+    return {
+        (reply, part.tool_call_id)
+        for reply, at in replies_in(messages).items()
+        if reply in replies
+        for each in takewhile(has_results, messages[at + 1 :])
+        for part in each.parts
+        if isinstance(part, ToolReturnPart) and isinstance(part.content, str)
+        if part.content in (NO_RESULT, NOT_MADE, UNRELEASED)
+    }
 
 
 def add_rest(newest: Conversation, turn: Conversation, messages: list[ModelMessage]) -> bool:
