@@ -703,7 +703,8 @@ class GraphTasks(BaseCallbackHandler):
             if part.tool_calls:
                 self.finished_with_tools.add(part.ns.rpartition(":")[2])
         if isinstance(error, GraphInterrupt | Suspended) and part.has_results:
-            warn_once(
+            has_finished_tool = any(each.label.startswith("tool/") for each in [*part.results])
+            (self._run.warn if has_finished_tool else warn_once)(
                 f"{part.label} waits after a call of a model or tool, and will repeat that call unless it is a step. "
                 "The answer may not fit its new result. Give each call its own node or Send"
             )
