@@ -26,8 +26,9 @@ class CurrentRun:
 
     Attributes:
         agent: The agent that the run's function got, which is a blocking one if that function is. A durable agent's
-            tool or node gets a blocking one if it is a plain `def`. A `def` step under `asyncio.to_thread` gets the
-            async agent and can't await it, so let that step return what the workflow should send or save.
+            tool or node gets a blocking one if it is a plain `def`, and so does a `def` step within it. A `def` step
+            that the workflow itself gives to `asyncio.to_thread` gets the async agent and can't await it, so let that
+            step return what the workflow should send or save.
             Up to 256 plain tools or graph nodes of a worker can wait in the agent's calls, besides those that fit
             into the default thread pool. Further ones start when a wait ends, and their run keeps its worker meanwhile.
         id: The id of the run. For a run of a plain function, it is the prefix of the names of its steps.
@@ -42,7 +43,8 @@ class CurrentRun:
     def __init__(self, scope: Scope) -> None:
         execution = execution_of(scope)
         retries = execution.retries if execution and not scope.inside else 0
-        blocking = None if running_loop() else scope.blocking_agent
+        in_tools = (each.blocking_agent for each in reversed(scope.chain) if each.blocking_agent)
+        blocking = None if running_loop() else next(in_tools, None)
         self.agent: Final[Any] = blocking() if blocking else scope.run.given_agent
         self.id: Final[str] = execution.id if execution else scope.run.name
         self.workflow: Final[str] = scope.run.workflow

@@ -12,7 +12,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.langgraph.test_run_graph_mishaps import Script, calling
 from tests.integrations.parallel_errors import ParallelErrors
-from tests.integrations.waiting_threads import check_waiting_tools
+from tests.integrations.plain_tools import check_plain_steps, check_waiting_tools
 
 
 class Ordering(Script):
@@ -54,3 +54,8 @@ class TestParallelErrors(ParallelErrors):
 @pytest.mark.slow
 async def test_waiting_tools_do_not_use_up_their_pool(endpoints, namespace):
     await check_waiting_tools(endpoints, namespace, ordering)
+
+
+@pytest.mark.slow
+async def test_a_plain_step_in_a_tool_can_write(endpoints, namespace):
+    await check_plain_steps(endpoints, namespace, ordering)

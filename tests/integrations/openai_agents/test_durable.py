@@ -39,8 +39,8 @@ from tests.integrations.loop_checks import (
 from tests.integrations.missed_turns import MissedTurns
 from tests.integrations.parallel_errors import ParallelToolSteps
 from tests.integrations.parallel_turns import ParallelTurns
+from tests.integrations.plain_tools import check_plain_steps, check_waiting_tools
 from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
-from tests.integrations.waiting_threads import check_waiting_tools
 from tests.simulated.workflows.harness import happened, has_status, simulated
 from tests.simulated.workflows.test_deploys import is_held
 
@@ -967,3 +967,8 @@ def test_a_turn_that_is_cut_off_keeps_the_text_before_each_tool_call_once(run, i
 @pytest.mark.slow
 async def test_waiting_tools_do_not_use_up_their_pool(endpoints, namespace):
     await check_waiting_tools(endpoints, namespace, ordering)
+
+
+@pytest.mark.slow
+async def test_a_plain_step_in_a_tool_can_write(endpoints, namespace):
+    await check_plain_steps(endpoints, namespace, ordering)

@@ -18,10 +18,10 @@ from tests.integrations.late_results import (
 )
 from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed
 from tests.integrations.parallel_errors import ParallelToolSteps
+from tests.integrations.plain_tools import check_plain_steps, check_waiting_tools
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.subagent_limits import ONE
 from tests.integrations.unchecked_replies import check_interrupted_prompt
-from tests.integrations.waiting_threads import check_waiting_tools
 from tests.simulated.workflows.harness import has_status
 from tests.wait import WITHIN_S, until
 
@@ -220,3 +220,8 @@ def test_an_interrupted_message_is_saved_unless_a_hook_may_still_be_checking_it(
 @pytest.mark.slow
 async def test_waiting_tools_do_not_use_up_their_pool(endpoints, namespace):
     await check_waiting_tools(endpoints, namespace, ordering)
+
+
+@pytest.mark.slow
+async def test_a_plain_step_in_a_tool_can_write(endpoints, namespace):
+    await check_plain_steps(endpoints, namespace, ordering)

@@ -1,4 +1,4 @@
-"""A test of more waiting plain tools than their pool has threads."""
+"""Tests of plain tools that use their agent from a thread."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -36,3 +36,27 @@ async def check_waiting_tools(endpoints, namespace, turn):
         for each in questions:
             await client.answer(each.id, value=True)
         assert await run.result(timeout_s=60) == "book ship"
+
+
+async def check_plain_steps(endpoints, namespace, turn):
+    """A plain step gets a blocking agent, whether it is the tool or the tool calls it."""
+
+    @tallystick.step
+    def ship() -> str:
+        """Ship the order."""
+        tallystick.current_run().agent.update({"shipped": True})
+        return "ship"
+
+    @tallystick.step
+    def note_booking():
+        tallystick.current_run().agent.update({"booked": True})
+
+    def book() -> str:
+        """Book the order."""
+        note_booking()
+        return "book"
+
+    PROGRAM["body"] = lambda agent: turn(agent, ship, book)
+    async with tallystick.connect(endpoints, namespace=namespace) as client, client.worker(lead):
+        assert await client.agent("ann").run(lead) == "book ship"
+        assert await client.agent("ann").get_state() == {"shipped": True, "booked": True}
