@@ -1460,6 +1460,7 @@ class Agent:
         Args:
             function: A plain function that gets the current content and changes it. If it raises, nothing changes. It
                 runs on the client's event loop and may be called again after a crash, so it should do nothing else.
+                `tallystick.current_run()` is None in it.
             key: Identifies this edit in a replay, in place of a lambda's text and the values that were captured. The
                 name of a function still counts. Each lambda needs its own key, and so does each edit in a step, tool
                 or graph node. A retry doesn't take a different edit of its error handler for its own. The

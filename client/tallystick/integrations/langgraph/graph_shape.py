@@ -18,7 +18,7 @@ from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 Shape: TypeAlias = dict[str, dict[str, Any]]
 """For `START` and each node, its `next` nodes, the `joins` that it waits for, its `tools` and its `inner` subgraph.
 
-A deferred node also has `defer`.
+A deferred node also has `defer`, and one whose subgraph has `checkpointer=True` has `memory`.
 """
 
 SEND_AGAIN: Final = "send the message again in a new run (use agent.start, or agent.run with resume=False)"
@@ -48,6 +48,7 @@ def shape_of(graph: object) -> Shape:
             "tools": tools.get(name, []),
             "inner": shape_of(inner.get(name)),
             **({"defer": True} if name != START and builder.nodes[name].defer else {}),
+            **({"memory": True} if getattr(inner.get(name), "checkpointer", None) is True else {}),
         }
         for name, own in ends.items()
     }
@@ -172,6 +173,8 @@ def change_at(node: str, old: Shape, new: Shape) -> str:
         return "has moved into or out of a subgraph"
     if old[node].get("defer") != new[node].get("defer"):
         return "has got or lost defer=True"
+    if old[node].get("memory") != new[node].get("memory"):
+        return "has a subgraph that has got or lost checkpointer=True"
     was_after, is_after = _reached(old, node), _reached(new, node)
     for other in sorted((was_after ^ is_after) & old.keys() & new.keys()):
         was_before, is_before = node in _reached(old, other), node in _reached(new, other)

@@ -60,6 +60,7 @@ from tallystick.integrations.langgraph.graph_settling import Settling
 from tallystick.integrations.langgraph.graph_shape import (
     SEND_AGAIN,
 )
+from tallystick.integrations.langgraph.graph_storage import SubgraphStorage
 from tallystick.integrations.langgraph.graph_streams import note_unparsed, stream_error
 from tallystick.integrations.langgraph.graph_subgraphs import ContinuedSubgraphs
 from tallystick.integrations.langgraph.graph_text import GraphText
@@ -148,6 +149,7 @@ class GraphTasks(BaseCallbackHandler):
         """The thread's state learns of a subagent's tool calls only when the task around them finishes."""
         self._text = GraphText(scope, turn)
         self._order = StartOrder(scope.run, self._on_loop)
+        self.storage: Final = SubgraphStorage(scope.run, self._on_loop)
         self.interrupted: Final[dict[str, Part]] = {}
         self.continued: Final = ContinuedSubgraphs()
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
@@ -206,6 +208,11 @@ class GraphTasks(BaseCallbackHandler):
         run_id, given = _LAST_INPUT.get() or (None, None)
         return cast("list[object]", given)[1] if run_id in self._started and run_id not in self._open else None
 
+    def check_memory(self, ns: str) -> None:
+        """Check a subgraph with a memory that has just started."""
+        if task := self._parts.get(self._caller({})[0].ns):
+            self.storage.check_memory(task, ns)
+
     def check_input(self, ns: str, found: CheckpointTuple | None, run_id: UUID, given: object) -> None:
         """Check a subgraph that has read its checkpoint. LangGraph knows a task's subgraphs only by their order."""
         if (task := self._parts.get(ns) or self._parts.get(ns.rpartition("|")[0])) is None:
@@ -242,6 +249,7 @@ class GraphTasks(BaseCallbackHandler):
             raise action.handling
         task = self._parts.get(part.ns, part)
         task.refusal = task.refusal or self.answers.check_call(part.scope, part.label, action, part.task)
+        task.refusal = task.refusal or self.storage.check_action(part, action)
         uses_key = action.uses_key and action.scope is part.scope
         if uses_key and action.name.startswith(self._run.name):  # With `once_per`, the key is the same in each turn.
             task.refusal = task.refusal or self._on_key(part.label, action.label)
@@ -469,7 +477,11 @@ class GraphTasks(BaseCallbackHandler):
             self._end_with_error(run_id, error)
 
     def _end_with_error(self, run_id: UUID, error: BaseException) -> None:
-        if isinstance(error, ParentCommand):
+        part = self._open.get(run_id)
+        if isinstance(error, GraphInterrupt) and part and (refusal := self.storage.check_interrupt(part)):
+            part.refusal = refusal
+            self._check_end(run_id)
+        elif isinstance(error, ParentCommand):
             self._check_end(run_id)
         elif (ns := self._subgraphs.get(run_id)) and not isinstance(error, GraphBubbleUp | GeneratorExit):
             caller = self._parts[run_id]

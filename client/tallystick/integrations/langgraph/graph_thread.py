@@ -9,6 +9,7 @@ from typing import Final, cast
 from weakref import WeakKeyDictionary
 
 from langgraph.channels import BinaryOperatorAggregate
+from langgraph.pregel import Pregel
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -72,6 +73,11 @@ class TurnThread:
         run, thread_id = self._scope.run, self.id
         if self._is_new:
             thread_id = f"{self._agent.name}/{digest_of([run.effect_seed, run.name, *home])}"
+            if any(each.checkpointer is True for each in self._subgraphs()):
+                run.warn(
+                    f"the graph {self._graph.get_name()!r} gets a new thread for each call, so its subgraph with "
+                    "checkpointer=True remembers nothing from earlier ones. Pass a thread_id"
+                )
         newest = await saver.aget_tuple({"configurable": {"thread_id": thread_id}})
         metadata: Mapping[str, object] = newest.metadata if newest else {}
         owner = await self._mark(saver, thread_id, str(metadata.get(_OWNER)))
@@ -80,6 +86,9 @@ class TurnThread:
             if _GRAPH in metadata and metadata[_GRAPH] != self._graph.get_name():
                 self._warn_of_other_graph(str(metadata[_GRAPH]))
         return thread_id, newest.checkpoint["id"] if newest else "", owner
+
+    def _subgraphs(self) -> list[Graph]:
+        return [each for _, each in self._graph.get_subgraphs(recurse=True) if isinstance(each, Pregel)]
 
     def metadata(self, owner: str) -> dict[str, str]:
         """Return what the turn's checkpoints have to store for the `begin` of the next turn."""

@@ -68,6 +68,7 @@ from tallystick.integrations.langgraph.graph_shape import (
     shape_of,
 )
 from tallystick.integrations.langgraph.graph_state import warn_of_lost_types, warn_of_untracked_fields
+from tallystick.integrations.langgraph.graph_storage import has_memory
 from tallystick.integrations.langgraph.graph_tasks import GraphTasks, check_subgraph, check_task_call
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.graph_thread import TurnThread
@@ -139,6 +140,11 @@ async def run_graph(
     After a failed attempt, a wait or a crash, a turn continues from its checkpoint. So a tuple in the state becomes a
     list, a `Counter` becomes a dict, and changes in place are lost. A field with `UntrackedValue` is then empty, and
     the result never has it, so pass such values in `context`.
+
+    Compile a subgraph without a checkpointer argument, and invoke it without a `thread_id`. With its own `thread_id`,
+    it fails before it takes an effect key or waits. With `checkpointer=False`, all its nodes run again when the
+    turn continues, so an effect outside a step gives a warning, and an `interrupt` fails. With `checkpointer=True`,
+    only one task in each step may call it. The subagents in the tools of one agent share such a memory.
 
     A tool call's effect key follows from its id. If it has none, or the model has given that id to several calls, the
     key follows from its arguments. If a task runs again and would replace such a call with one that has other
@@ -713,9 +719,12 @@ class _Turn:
     def _after_read(self, ns: str, found: CheckpointTuple | None) -> None:
         if found and self._next_turn and not ns:
             self._next_turn.drop_triggers(found.checkpoint)
-        has_memory = bool(ns) and ":" not in ns  # The namespace of any other subgraph has the id of its task.
-        if found and has_memory and (found.metadata.get(_TURN) != self._name or is_of_earlier_step(found)):
-            prepare_subgraph(found, self._tasks and self._tasks.starting_input(), self._saver)
+        if self._tasks:
+            self._tasks.storage.namespaces.add(ns)
+        if self._tasks and has_memory(ns) and (given := self._tasks.starting_input()) is not None:
+            self._tasks.check_memory(ns)
+            if found and (found.metadata.get(_TURN) != self._name or is_of_earlier_step(found)):
+                prepare_subgraph(found, given, self._saver)
         check_subgraph(ns, found)
 
     async def _before_write(

@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from langchain_core.messages import AIMessage, ToolMessage
-from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, CheckpointTuple, PendingWrite
 from langgraph.checkpoint.serde.types import INTERRUPT
@@ -35,6 +34,7 @@ from tallystick.integrations.langgraph.graph_checks import (
 from tallystick.integrations.langgraph.graph_shape import (
     due_nodes,
 )
+from tallystick.integrations.langgraph.graph_storage import calling_checkpoints
 
 FINISHED: Final = "tallystick_finished"
 """The channel of the pending writes that name the tool calls which have finished."""
@@ -133,14 +133,14 @@ class NextTurn:
 
 def is_of_earlier_step(found: CheckpointTuple) -> bool:
     """Return whether a subgraph has ended at this checkpoint when its calling graph was at another one than now."""
-    parents = (var_child_runnable_config.get() or {}).get("configurable", {}).get("checkpoint_map")
+    parents = calling_checkpoints()
     has_ended = found.metadata.get("source") == "loop" and not due_nodes(found)
     return has_ended and bool(parents) and found.metadata.get("parents", parents) != parents
 
 
 def prepare_subgraph(found: CheckpointTuple, given: object, saver: BaseCheckpointSaver[Any]) -> None:
     """Let a subgraph that has a memory take new input, in the checkpoint that an earlier call has left."""
-    if given is None or isinstance(given, Command):
+    if isinstance(given, Command):
         return
     checkpoint, writes = found.checkpoint, found.pending_writes or []
     values, versions = checkpoint["channel_values"], checkpoint["channel_versions"]
