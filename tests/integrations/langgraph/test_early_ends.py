@@ -20,6 +20,11 @@ class TestEarlyEnds(EarlyEnds):
             return "a graph's node stopped after it had asked for pay", calls
         return "an answer that wasn't yes", {REJECTED, REJECTED_LATE} & {*calls} if UNANSWERED in calls else []
 
+    def _check(self, calls, told, warnings):
+        of_repeats = [each for each in warnings if "will repeat that call" in each]
+        assert len(of_repeats) == (not self.sends and UNANSWERED in calls)  # One node has paid and then waits.
+        super()._check(calls, told, [each for each in warnings if each not in of_repeats])
+
     async def saved_turn(self, agent, text, pay, **options):
         tool = StructuredTool.from_function(coroutine=pay, handle_tool_error=True)
         graphs.deploy(graph := graphs.own_agent(tool, graphs.refund, sends=self.sends))
