@@ -71,6 +71,10 @@ class CurrentRun:
         unfinished call be repeated with its first arguments. Otherwise the new arguments are sent with its key, and
         the run gets a warning.
 
+        A call has only one key. If it has several effects, add to the key what distinguishes them, as in
+        `f"{key}/{invoice_id}"`, or give each effect a step. A tool also runs again when its subagent has waited for an
+        approval, so an effect before that subagent needs the key too.
+
         If a step, a framework's tool or a graph's node has read the key, and its next attempt ends without reading
         it, the run gets a warning. So it does for a skipped inner step with a key or `once_per`, a message or a child.
         That can't be noticed if the code reads the key above the check that now stops it, takes the key as a

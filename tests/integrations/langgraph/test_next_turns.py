@@ -11,7 +11,7 @@ from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
 import tallystick
-from tallystick.integrations.langgraph import run_graph
+from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.loop_checks import PROGRAM, execute
 from tests.simulated.workflows.harness import has_status
@@ -224,3 +224,36 @@ def test_it_gets_each_input_of_one_turn_once(fails_first):
         return (await run_graph(agent, outer.compile(), {"messages": [("user", "go")]}))["cart"]
 
     assert execute(body) == ["1", "2"]
+
+
+@pytest.mark.parametrize("is_of_this_turn", [True, False])
+def test_a_deploy_that_removes_a_field_of_an_open_turn_gives_a_warning(is_of_this_turn):
+    async def add(state):
+        return {"cart": ["apple"]} if is_of_this_turn or said(state) == "hi" else {}
+
+    def deploy(state):
+        PROGRAM["graph"] = StateGraph(state).add_sequence([add, confirm]).add_edge(START, "add").compile()
+
+    async def scenario(_cluster, client):
+        async with client.worker(turn):
+            await (await client.agent("ann").start(turn, "hi")).result()
+            await has_status(run := await client.agent("ann").start(turn, "buy"), "waiting")
+            deploy(MessagesState)
+            await client.answer((await anext(client.questions())).id, value=True)
+            await run.result()
+        return (await run.info()).warnings
+
+    deploy(Shop)
+    assert ["has written the field 'cart'" in each for each in simulate(scenario)] == [True] * is_of_this_turn
+
+
+def test_a_turn_warns_if_it_drops_an_interrupt_from_before_run_graph():
+    async def scenario(_cluster, client):
+        graph = StateGraph(Shop).add_node(confirm).add_edge(START, "confirm").compile(TallystickSaver(client))
+        await graph.ainvoke({"messages": [("user", "buy")]}, {"configurable": {"thread_id": "ann"}})
+        PROGRAM["graph"] = graph
+        async with client.worker(turn):
+            await (run := await client.agent("ann").start(turn, "hi")).result()
+        return (await run.info()).warnings
+
+    assert ["has dropped an interrupt" in each for each in simulate(scenario)] == [True]

@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Any, Final
 
 from langgraph.channels import UntrackedValue
+from langgraph.checkpoint.base import Checkpoint
 
 from tallystick.integrations.langgraph.allowed import CHECKED_VALUES
 from tallystick.integrations.langgraph.names import is_field
@@ -25,6 +26,22 @@ def warn_of_untracked_fields(run: Run, graph: Any) -> None:
                 f"the field {name!r} of the graph {graph.get_name()!r} is an UntrackedValue. Under run_graph, it is "
                 "empty after a failed attempt, a wait or a crash, and the result never has it. Make it a plain field, "
                 "or pass the value in `context`"
+            )
+
+
+def unknown_fields(graph: Any, checkpoint: Checkpoint) -> list[str]:
+    """Return the fields that have a value in a checkpoint, but that the graph doesn't have."""
+    return sorted(name for name in checkpoint["channel_values"] if is_field(name) and name not in graph.channels)
+
+
+def warn_of_removed_fields(run: Run, names: list[str], newest: Checkpoint, start: Checkpoint | None) -> None:
+    """Take those fields for a turn that continues. A thread may also keep some that only earlier turns have written."""
+    for name in names:
+        if start is None or start["channel_versions"].get(name) != newest["channel_versions"].get(name):
+            run.warn(
+                f"this turn has written the field {name!r}, which the graph no longer has, so its nodes continue "
+                "without that value. Check what they have done. If you rename a field, keep the old one until the "
+                "open runs have ended"
             )
 
 

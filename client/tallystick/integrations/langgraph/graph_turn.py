@@ -67,7 +67,12 @@ from tallystick.integrations.langgraph.graph_shape import (
     lost_tools,
     shape_of,
 )
-from tallystick.integrations.langgraph.graph_state import warn_of_lost_types, warn_of_untracked_fields
+from tallystick.integrations.langgraph.graph_state import (
+    unknown_fields,
+    warn_of_lost_types,
+    warn_of_removed_fields,
+    warn_of_untracked_fields,
+)
 from tallystick.integrations.langgraph.graph_storage import has_memory
 from tallystick.integrations.langgraph.graph_tasks import GraphTasks, check_subgraph, check_task_call
 from tallystick.integrations.langgraph.graph_text import GraphText
@@ -75,7 +80,13 @@ from tallystick.integrations.langgraph.graph_thread import TurnThread
 from tallystick.integrations.langgraph.graph_timeouts import LateModelError
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
-from tallystick.integrations.langgraph.unfinished_turns import FINISHED, NextTurn, is_of_earlier_step, prepare_subgraph
+from tallystick.integrations.langgraph.unfinished_turns import (
+    FINISHED,
+    TURN,
+    NextTurn,
+    is_of_earlier_step,
+    prepare_subgraph,
+)
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import ASK
@@ -89,7 +100,6 @@ from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.delays import STORED_PAUSE_S
 from tallystick.workflows.execution import Execution, execution_of
 
-_TURN: Final = "tallystick_turn"
 _ENDS_STORED_TURN: Final = (
     ". If the stored turn is unfinished and has the same thread, it can't continue after that, so give an inserted "
     "graph a key instead"
@@ -197,8 +207,9 @@ async def run_graph(
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
             Without `retry_on`, that other code gets another attempt only after a transient error, so that the refusal
             of a guardrail stands.
-            The `limit` counts only the calls of LangChain's models. A node that calls a provider's SDK has to do so
-            in a step with the same limit. A stream holds its permit until it ends. If that keeps out a call which
+            The `limit` and a budget count only the calls of LangChain's chat models and LLMs. A node that computes
+            embeddings or calls a provider's SDK has to do so in a step with the same limit, and report its usage there.
+            A stream holds its permit until it ends. If that keeps out a call which
             its reader makes, the call fails with `Conflict` after three seconds.
         tool_calls: A step's options for tools, which get one attempt by default. A subagent's failed model call
             gets only the attempts in `model_calls`, and doesn't make the tool around it run again.
@@ -613,7 +624,7 @@ class _Turn:
         try:
             await GraphText(self._scope, self._name).withdraw_unfinished()
             state = await self._state()
-            if (state.metadata or {}).get(_TURN) == self._name:
+            if (state.metadata or {}).get(TURN) == self._name:
                 await self._revise_text(state, given, is_rejected=self._has_checks, is_cut=True)
         except Exception as error:  # noqa: BLE001 - the caller has to get its cancel
             warn_once(f"the output of a cancelled graph may have unchecked text, because of a {type(error).__name__}")
@@ -653,7 +664,7 @@ class _Turn:
 
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
         self._raised, self._origins, self._tasks = {}, {}, tasks
-        own: RunnableConfig = {"metadata": {_TURN: self._name, **self._thread.metadata(self._owner)}}
+        own: RunnableConfig = {"metadata": {TURN: self._name, **self._thread.metadata(self._owner)}}
         config = merge_configs(self._config, self._at(), own, {"callbacks": [*tasks.callbacks, self._defaults]})
         async with tasks.running():  # The mode "messages" makes models stream, and `tasks` emits their tokens.
             stream = self._graph.astream(
@@ -723,7 +734,7 @@ class _Turn:
             self._tasks.storage.namespaces.add(ns)
         if self._tasks and has_memory(ns) and (given := self._tasks.starting_input()) is not None:
             self._tasks.check_memory(ns)
-            if found and (found.metadata.get(_TURN) != self._name or is_of_earlier_step(found)):
+            if found and (found.metadata.get(TURN) != self._name or is_of_earlier_step(found)):
                 prepare_subgraph(found, given, self._saver)
         check_subgraph(ns, found)
 
@@ -786,6 +797,9 @@ class _Turn:
         self._check_own(found.metadata if found else {})
         await self._check_nodes(self._at(), self._stored_shape, self._shape)
         if self._tasks is None:  # Otherwise, this graph has written the checkpoint or was checked against it.
+            if found and (names := unknown_fields(self._graph, found.checkpoint)):
+                start = await self._saver.aget_tuple(self._at(checkpoint_id=self._start)) if self._start else None
+                warn_of_removed_fields(scope.run, names, found.checkpoint, start.checkpoint if start else None)
             config = merge_configs(self._graph.config, self._config, self._at())
             skipped = SkippedGuards(self._graph, self._saver, config, self._context)
             with outside_runs():
@@ -820,7 +834,7 @@ class _Turn:
                 await self._check_nodes(task.state, old[task.name]["inner"], new[task.name]["inner"])
 
     def _check_own(self, metadata: Mapping[str, object], *, may_be_edited: bool = False) -> None:
-        if metadata.get(_TURN) != self._name and not (may_be_edited and metadata.get("source") == "update"):
+        if metadata.get(TURN) != self._name and not (may_be_edited and metadata.get("source") == "update"):
             raise Conflict(
                 f"this turn can't continue, since thread {self._thread_id!r} has had another turn or was deleted. "
                 f"Check which of its effects have happened, and {SEND_AGAIN}"

@@ -38,6 +38,8 @@ from tallystick.integrations.langgraph.graph_storage import calling_checkpoints
 
 FINISHED: Final = "tallystick_finished"
 """The channel of the pending writes that name the tool calls which have finished."""
+TURN: Final = "tallystick_turn"
+"""The key in a checkpoint's metadata that names the turn of `run_graph` which has written it."""
 
 _StateAt: TypeAlias = Callable[[str], Awaitable[StateSnapshot]]
 
@@ -70,6 +72,11 @@ class NextTurn:
             return given
         earlier = (await state(self._start)).values  # This lacks the results of its tasks.
         self._follows_unfinished = True
+        if TURN not in found.metadata and any(name == INTERRUPT for _, name, _ in found.pending_writes or ()):
+            self._warn(
+                "this turn has dropped an interrupt that its thread had before it was moved to run_graph. Even if "
+                "that was answered, the work behind it hasn't been done. Resume such threads before you move them"
+            )
         if not (isinstance(newest.values, dict) and isinstance(given, Mapping | BaseModel)):
             return given
         writes = found.pending_writes or []
