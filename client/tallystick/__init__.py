@@ -58,6 +58,8 @@ if TYPE_CHECKING:
     from tallystick._client import Client as Client
     from tallystick._cluster.members import Members as Members
     from tallystick._connect import connect as connect
+    from tallystick._current_run import CurrentRun as CurrentRun
+    from tallystick._current_run import current_run as current_run
     from tallystick._model.causality import CausalRelation as CausalRelation
     from tallystick._model.causality import ChangedContext as ChangedContext
     from tallystick._model.causality import ChangedLog as ChangedLog
@@ -191,8 +193,6 @@ if TYPE_CHECKING:
     from tallystick.teams.values import TeamCheckpoint as TeamCheckpoint
     from tallystick.teams.values import TeamState as TeamState
     from tallystick.teams.values import Transacted as Transacted
-    from tallystick.workflows.current_run import CurrentRun as CurrentRun
-    from tallystick.workflows.current_run import current_run as current_run
     from tallystick.workflows.decorator import Workflow as Workflow
     from tallystick.workflows.decorator import workflow as workflow
     from tallystick.workflows.emit import emit as emit
@@ -266,7 +266,7 @@ _EXPORTS: Final = (
     ("tallystick.teams.transaction", "TeamTransaction"),
     ("tallystick.teams.values", "TeamCheckpoint TeamState Transacted"),
     ("tallystick.workflows.decorator", "Workflow workflow"),
-    ("tallystick.workflows.current_run", "CurrentRun current_run"),
+    ("tallystick._current_run", "CurrentRun current_run"),
     ("tallystick.workflows.emit", "emit usage"),
     ("tallystick.workflows.handle", "RunHandle"),
     ("tallystick.workflows.run_claims", "RunClaim"),

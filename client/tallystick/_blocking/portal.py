@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
 
 from tallystick._rpc.forks import check_real_threads, forked_error
-from tallystick._util.caller_thread import CALLER_ERROR, CallerThread, result_of, run_with_callbacks
+from tallystick._util.caller_thread import CALLER_ERROR, CallerThread, result_of, run_with_callbacks, running_loop
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Reason, Unavailable, Undecided
 
@@ -66,7 +66,7 @@ class Portal:
 
         Raises: as `run`.
         """
-        if threading.current_thread() is self._thread:
+        if running_loop() is self.loop:
             return function()
         return self.run(_called(function))
 
@@ -96,7 +96,7 @@ class Portal:
 
     def submit(self, coroutine: Coroutine[object, None, T]) -> concurrent.futures.Future[T]:
         """Start a coroutine, and return its future. Raises as `run`, if it does not start."""
-        if threading.current_thread() is self._thread:
+        if running_loop() is self.loop:
             coroutine.close()
             raise RuntimeError(
                 "the blocking client cannot be called from its own callbacks: the call would wait for itself"
@@ -115,11 +115,10 @@ class Portal:
 
 
 class BorrowedPortal(Portal):
-    """Lets other threads wait for coroutines on the event loop of an async client. Make it on that loop's thread."""
+    """Lets other threads wait for coroutines on the event loop of an async client."""
 
-    def __init__(self) -> None:
-        self.loop, self._thread = asyncio.get_running_loop(), threading.current_thread()
-        self._lock, self._closed, self._pid = threading.Lock(), False, os.getpid()
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop, self._lock, self._closed, self._pid = loop, threading.Lock(), False, os.getpid()
 
     def close(self, last: Callable[[], Coroutine[object, None, None]]) -> None:
         """Do nothing, since the loop and the client belong to the program."""

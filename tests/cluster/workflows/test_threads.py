@@ -347,6 +347,27 @@ async def test_the_thread_of_a_step_that_has_lost_keeps_its_run_and_its_key(fold
     assert keys == [keys[0], keys[0]]
 
 
+async def test_a_plain_step_of_an_async_workflow_gets_a_blocking_agent(folder):
+    @tallystick.step
+    def count():
+        agent = tallystick.current_run().agent
+        agent.append(tallystick.ops.increment("/count", 1))
+        agent.client.agent("listener").send("counted")
+        return agent.get_state()
+
+    @tallystick.workflow(strict=True)
+    async def counting(_agent):
+        return await asyncio.to_thread(count)
+
+    @tallystick.workflow
+    async def listening(agent):
+        return await agent.receive()
+
+    async with tallystick.connect(folder, timeout_s=60) as client:
+        assert await client.agent("counter").run(counting) == {"count": 1}
+        assert await client.agent("listener").run(listening) == "counted"
+
+
 @tallystick.workflow
 def tidies_up_finally(agent, ends_with_call):
     try:

@@ -80,6 +80,7 @@ DECLINED_REPEAT: Final = "A person has declined to repeat this tool call. Its ef
 NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
 NOT_MADE: Final = "The turn ended before this call could begin, so it has not been made."
 UNRELEASED: Final = "This call has finished, but the turn ended before its result was released."
+PLACEHOLDERS: Final = (NO_RESULT, NOT_MADE, UNRELEASED)
 
 KEPT_PLACEHOLDER: Final = (
     "a turn was saved when it was cut off, and has now continued. Its conversation keeps the note that a tool call had "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Coroutine
 from concurrent.futures import Future
@@ -20,7 +21,7 @@ class ToolPortal(BorrowedPortal):
     """Replaces the thread of a long call in its pool. Otherwise a few waiting tools would stop every other one."""
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(asyncio.get_running_loop())
         self._spare = spare_threads(self.loop)
         anyio = sys.modules.get("anyio.to_thread")  # Pydantic AI takes its threads from there.
         self._limiter: Any = anyio and anyio.current_default_thread_limiter()

@@ -15,6 +15,7 @@ import agents
 from agents import Agent, RunConfig, Runner, RunResult, RunResultStreaming, RunState, StreamEvent, TResponseInputItem
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 
+from tallystick._current_run import current_run
 from tallystick._model.outline import outline
 from tallystick.integrations._loops.ends import saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled, unsupported
@@ -22,7 +23,6 @@ from tallystick.integrations._loops.loop import open_loop, with_inherited
 from tallystick.integrations._loops.options import LoopOptions, Price, StepOptions
 from tallystick.integrations.openai_agents._copies import DurableCopies
 from tallystick.integrations.openai_agents._turn_session import TurnSession
-from tallystick.workflows.current_run import current_run
 from tallystick.workflows.direct_model_calls import watch_runner
 
 ResultT = TypeVar("ResultT", RunResult, RunResultStreaming)

@@ -11,13 +11,13 @@ from typing import Any, Final
 from agents import RunContextWrapper, Session, TResponseInputItem
 from agents.memory import resolve_session_limit
 
+from tallystick._current_run import current_run
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.integrations._loops.loop import (
     KEPT_PLACEHOLDER,
     NO_RESULT,
-    NOT_MADE,
-    UNRELEASED,
+    PLACEHOLDERS,
     Loop,
     model_output_digest,
 )
@@ -28,7 +28,6 @@ from tallystick.integrations.openai_agents._sessions import TallystickSession
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import CURRENT, outside_runs
-from tallystick.workflows.current_run import current_run
 
 _ALL: Final = 2**31 - 1
 _OF_CALLS: Final = (
@@ -150,7 +149,7 @@ class TurnSession:
     def _has_outdated_result(self, whole: list[Any]) -> bool:
         """Return whether a part of the turn has a placeholder for a tool call that has a real result by now."""
         parts: list[Any] = [each for part, (items, _) in self._writes.items() if part for each in items]
-        cut = {each["call_id"] for each in parts if each.get("output") in (NO_RESULT, NOT_MADE, UNRELEASED)}
+        cut = {each["call_id"] for each in parts if each.get("output") in PLACEHOLDERS}
         return any(each.get("call_id") in cut and each not in parts for each in whole if "output" in each)
 
     async def _add_part(self, part: str, rest: list[TResponseInputItem], whole: list[TResponseInputItem]) -> None:

@@ -13,7 +13,7 @@ from pydantic_ai.messages import ModelMessage, ToolReturnPart
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.integrations._loops.loop import KEPT_PLACEHOLDER, NO_RESULT, NOT_MADE, UNRELEASED
+from tallystick.integrations._loops.loop import KEPT_PLACEHOLDER, PLACEHOLDERS
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope, outside_runs
 
@@ -79,7 +79,7 @@ def _placeholders(messages: list[ModelMessage], replies: Container[str]) -> set[
         for each in takewhile(has_results, messages[at + 1 :])
         for part in each.parts
         if isinstance(part, ToolReturnPart) and isinstance(part.content, str)
-        if part.content in (NO_RESULT, NOT_MADE, UNRELEASED)
+        if part.content in PLACEHOLDERS
     }
 
 

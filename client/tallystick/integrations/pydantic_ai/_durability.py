@@ -51,6 +51,7 @@ from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 from pydantic_ai.usage import RunUsage
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
+from tallystick._current_run import current_run
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.outline import outline
@@ -92,7 +93,6 @@ from tallystick.runs.retries.failed_calls import forget_behind_result
 from tallystick.runs.retry import mark_futile
 from tallystick.runs.scope import Scope
 from tallystick.workflows.code import EXECUTING
-from tallystick.workflows.current_run import current_run
 from tallystick.workflows.execution import Execution, execution_of
 from tallystick.workflows.values import Suspended
 
@@ -171,7 +171,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
 
     The run's usage includes the replies that a `FallbackModel` rejects. All its models share one permit of a limit, so
     prefer the capability `ModelFallback` under a rate. An agent in a tool, a hook or a validator needs its own
-    `TallystickDurability`. Report the cost of a direct request, as with `model_request`, by `tallystick.usage`.
+    `TallystickDurability`. Limits and budgets don't see a direct request, as with `model_request` or an `Embedder`.
+    Make it in a step with the same limit, and report its cost there with `tallystick.usage`.
 
     If the agent's model is a name such as `"openai:gpt-5-mini"`, Pydantic AI builds its client again for each call. A
     model object keeps its connections, and needs less CPU time.

@@ -6,8 +6,10 @@ import hashlib
 from datetime import datetime
 from typing import Any, Final
 
+from tallystick._blocking.portal import BorrowedPortal
 from tallystick._frameworks import is_in_new_agent
 from tallystick._util.caller_thread import running_loop
+from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.scope import CURRENT, Scope
@@ -25,10 +27,8 @@ class CurrentRun:
     """The run that the calling code belongs to. `tallystick.current_run` returns it.
 
     Attributes:
-        agent: The agent that the run's function got, which is a blocking one if that function is. A durable agent's
-            tool or node gets a blocking one if it is a plain `def`, and so does a `def` step within it. A `def` step
-            that the workflow itself gives to `asyncio.to_thread` gets the async agent and can't await it, so let that
-            step return what the workflow should send or save.
+        agent: The agent that the run's function got, which is a blocking one if that function is. In an async
+            workflow, a step or a durable agent's tool or node also gets a blocking one if it is a plain `def`.
             Up to 256 plain tools or graph nodes of a worker can wait in the agent's calls, besides those that fit
             into the default thread pool. Further ones start when a wait ends, and their run keeps its worker meanwhile.
         id: The id of the run. For a run of a plain function, it is the prefix of the names of its steps.
@@ -43,9 +43,7 @@ class CurrentRun:
     def __init__(self, scope: Scope) -> None:
         execution = execution_of(scope)
         retries = execution.retries if execution and not scope.inside else 0
-        in_tools = (each.blocking_agent for each in reversed(scope.chain) if each.blocking_agent)
-        blocking = None if running_loop() else next(in_tools, None)
-        self.agent: Final[Any] = blocking() if blocking else scope.run.given_agent
+        self.agent: Final[Any] = scope.run.given_agent if running_loop() else _agent_of_thread(scope)
         self.id: Final[str] = execution.id if execution else scope.run.name
         self.workflow: Final[str] = scope.run.workflow
         self.attempt: Final[int] = scope.attempt or 1 + retries
@@ -120,6 +118,17 @@ def current_run() -> CurrentRun | None:
     """
     scope = CURRENT.get()
     return CurrentRun(scope) if scope and (not scope.run.has_ended or _is_finishing(scope)) else None
+
+
+def _agent_of_thread(scope: Scope) -> object:
+    """Return the agent for code that can't await, since the calls of an async agent would do nothing there."""
+    if of_tool := next((each.blocking_agent for each in reversed(scope.chain) if each.blocking_agent), None):
+        return of_tool()
+    if not (scope.inside and scope.run.is_async_workflow and isinstance(scope.run.given_agent, Agent)):
+        return scope.run.given_agent
+    from tallystick._blocking.twins import SyncAgent  # It is slow to import, and async steps don't need it.
+
+    return SyncAgent(BorrowedPortal(scope.run.loop), scope.run.given_agent)
 
 
 def _is_finishing(scope: Scope) -> bool:
