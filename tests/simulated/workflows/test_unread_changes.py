@@ -22,6 +22,13 @@ def set_register(plan, text):
     plan.register("goal").set(text)
 
 
+def reset_register(plan, text):
+    if text == "done":
+        plan.register("goal").clear()
+    else:
+        set_register(plan, text)
+
+
 def set_text(plan, text):
     plan.text("draft").set(text)
 
@@ -70,7 +77,7 @@ async def warnings_of(client, how, *, has_other_writer=True, **options):
 
 
 @pytest.mark.parametrize("has_other_writer", [True, False])
-@pytest.mark.parametrize("how", [set_key, set_register, set_text, refill_list])
+@pytest.mark.parametrize("how", [set_key, set_register, reset_register, set_text, refill_list])
 @simulated(contexts=True)
 async def test_replacing_the_change_of_another_gives_a_warning(cluster, client, how, has_other_writer):
     assert await warnings_of(client, how, has_other_writer=has_other_writer) == [True] * has_other_writer

@@ -57,7 +57,7 @@ class RegisterView(View[MapRoot]):
         plain = normalise(value, self._path, inside=1)
         writer = str(self._held.writer)
         unix_ms, count = self._next_time()
-        replacing(self._name, None, lambda: to_plain(self.kind, read_items(self._root())))
+        self._replacing()
         with self._edit() as root:
             for key in list(root.keys()):
                 if key != writer:
@@ -69,12 +69,16 @@ class RegisterView(View[MapRoot]):
         keys = list(self._root().keys())
         if not keys:
             return
+        self._replacing()
         with self._edit() as root:
             for key in keys:
                 del root[key]
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._name!r}, {self.values()!r:.200})"
+
+    def _replacing(self) -> None:
+        replacing(self._name, None, lambda: to_plain(self.kind, read_items(self._root())))
 
     def _next_time(self) -> tuple[int, int]:
         now_ms = self._held.unix_ms()
