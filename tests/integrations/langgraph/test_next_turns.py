@@ -94,7 +94,15 @@ def test_a_write_beside_its_unfinished_task_is_kept_for_a_tool_and_otherwise_rep
     graph.add_conditional_edges(START, only_to_buy("model")).add_edge("model", "add").add_edge("model", "confirm")
     cart, warnings = after_cancelled_turn(graph)
     assert cart == (["apple"] if is_tool else None)
-    assert ["have written to 'cart'" in each for each in warnings] == [True] * (not is_tool)
+    assert ["the writes to 'cart'" in each for each in warnings] == [True] * (not is_tool)
+
+
+@pytest.mark.parametrize("writes", [{"cart": ["apple"]}, {}])
+def test_a_write_in_its_unfinished_subgraph_is_reported(writes):
+    inner = StateGraph(Shop).add_sequence([("add", node("add", **writes)), confirm]).add_edge(START, "add")
+    graph = StateGraph(Shop).add_node("shop", inner.compile()).add_conditional_edges(START, only_to_buy("shop"))
+    _, warnings = after_cancelled_turn(graph)
+    assert ["'cart' in its unfinished subgraph 'shop'" in each for each in warnings] == [True] * len(writes)
 
 
 @pytest.mark.parametrize("durability", ["sync", "async", "exit"])

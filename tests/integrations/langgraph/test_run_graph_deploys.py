@@ -380,7 +380,7 @@ def test_the_subgraph_of_a_tool_does_not_skip_its_waiting_node():
     def graph(name):
         return ordering(lambda: path(name, "pay", renamed=review).ainvoke({"log": []}))
 
-    refused(graph("review"), graph("renamed"), "a subgraph of task/n0 no longer has")
+    refused(graph("review"), graph("renamed"), "a subgraph of task/n0 .* no longer has")
     assert len(world.bank) == 1
 
 
@@ -434,18 +434,16 @@ def delegating(*names, hook="abefore_model", goto=()):
 
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
-    ("old", "new", "then", "hook"),
+    ("old", "new", "hook"),
     [
-        ("", "A", "", "abefore_model"),
-        ("", "A", "A", "abefore_model"),
-        ("A", "", "A", "abefore_model"),
-        ("AB", "BA", "AB", "abefore_model"),
-        ("A", "AB", "A", "aafter_agent"),
+        ("", "A", "abefore_model"),
+        ("A", "", "abefore_model"),
+        ("AB", "BA", "abefore_model"),
+        ("A", "AB", "aafter_agent"),
     ],
 )
-def test_changed_middleware_does_not_split_the_loop_of_a_subagent(old, new, then, hook):
-    old, new, then = (delegating(*names, hook=hook) for names in (old, new, then))
-    refused(old, new, "a subgraph of task/n0.*Deploy the earlier graph", then=then)
+def test_changed_middleware_does_not_split_the_loop_of_a_subagent(old, new, hook):
+    refused(*(delegating(*names, hook=hook) for names in (old, new)), "a subgraph of task/n0.*Deploy the earlier graph")
     assert (len(world.bank), world.begun["look"], world.begun["ask"]) == (1, 1, 1)
 
 
@@ -457,11 +455,40 @@ def test_a_subagent_continues_if_its_tools_keep_their_edge(new, goto):
     assert len(world.bank) == 1
 
 
-def test_no_retry_is_advised_once_the_subgraph_of_a_tool_has_stored_the_edges_of_two_graphs():
-    deploy(in_tool(fanned_out([idle, confirm], "removed", "pay")))
-    with pytest.raises(tallystick.Invalid, match="a retry could run the nodes after them twice"):
-        outcome(job, answers=[lambda _: deploy(in_tool(fanned_out([idle, confirm], "pay"))) or True])
-    assert not world.bank
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize(("old", "new"), [([], ["middleware"]), (["middleware"], [])])
+def test_the_subgraph_of_a_tool_does_not_take_the_edges_of_two_graphs(old, new):
+    refused(*(in_tool(fanned_out([idle, confirm], *names, "pay")) for names in (old, new)), "the graph no longer has")
+    assert len(world.bank) == 1
+
+
+def joined(*names):
+    """Return a path that begins after a join."""
+    builder = StateGraph(State).add_node("a", idle).add_node("b", idle).add_edge(START, "a").add_edge(START, "b")
+    for start, end in pairwise([["a", "b"], *names]):
+        builder.add_node(end, pay if end == "pay" else review).add_edge(start, end)
+    return builder.compile()
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("around", [lambda graph: graph, in_tool])
+@pytest.mark.parametrize("new", [("renamed", "pay"), ("pay", "review")])
+def test_a_node_that_waits_after_a_join_is_not_skipped(around, new):
+    refused(around(joined("review", "pay")), around(joined(*new)), "has stopped at the node 'review'")
+    assert len(world.bank) == 1
+
+
+def test_the_calls_of_a_subagent_that_skip_added_middleware_give_the_run_a_warning():
+    async def scenario(_cluster, client):
+        async with client.worker(job):
+            await has_status(run := await client.agent("ann").start(job), "waiting")
+            deploy(delegating("A", hook="aafter_model"))
+            await answer_next(client, run, lambda _: True)
+            await run.result(timeout_s=60)
+        return (await run.info()).warnings
+
+    deploy(delegating())
+    assert ["A.after_model was added to a subagent" in each for each in simulate(scenario)] == [True]
 
 
 def sending(name):
@@ -488,6 +515,28 @@ def test_a_changed_subgraph_that_code_invokes_is_refused(around, old, new):
     assert len(world.bank) == 1
 
 
+def in_two_tools(graph):
+    return in_tool(in_tool_node(graph))
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("around", [in_tool, in_tool_node, in_two_tools])
+@pytest.mark.parametrize("old", [("pay", "review"), ("review", "pay")])
+def test_a_subgraph_that_code_invokes_is_refused_if_its_nodes_have_changed_places(around, old):
+    refused(around(path(*old)), around(path(*reversed(old))), "a subgraph of .* changed places with 'pay'")
+    assert len(world.bank) == 1
+
+
+def test_a_subgraph_that_code_invokes_is_compared_with_the_graph_of_its_last_checkpoint():
+    def deploying(*names):
+        return lambda _: deploy(in_tool(path(*names, again=review))) or "yes"
+
+    deploying("review", "again", "pay")(None)
+    with pytest.raises(tallystick.Invalid, match="'again', which has changed places with 'pay'"):
+        outcome(job, answers=[deploying("review", "pay", "again"), deploying("review", "again", "pay")])
+    assert len(world.bank) == 1
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("around", [in_tool_node, in_tool])
 def test_the_coming_nodes_of_a_tools_subgraph_may_change(around):
@@ -499,7 +548,7 @@ def test_the_coming_nodes_of_a_tools_subgraph_may_change(around):
 @pytest.mark.long
 def test_the_subgraph_of_a_tool_does_not_skip_its_join():
     deploy(in_tool(parallel(["idle", "review"])))
-    with pytest.raises(tallystick.Invalid, match="node or join"):
+    with pytest.raises(tallystick.Invalid, match="join"):
         outcome(job, answers=[lambda _: deploy(in_tool(parallel(["review", "idle"]))) or True])
 
 

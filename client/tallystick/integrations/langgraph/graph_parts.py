@@ -112,11 +112,9 @@ class Part:
         if self.has_raised:
             raise RuntimeError(f"{self.label} no longer waits for this subgraph")
 
-    def refuse_subgraph(
-        self, change: str = "no longer has a node or join at which it has stopped", advice: str = DEPLOY_EARLIER
-    ) -> Invalid:
+    def refuse_subgraph(self, change: str) -> Invalid:
         """Return the error for a changed subgraph. It also ends the task if its code catches it."""
-        refusal = self.refusal = Invalid(f"a subgraph of {self.label} {change}. {advice}")
+        refusal = self.refusal = Invalid(f"a subgraph of {self.label} {change}. {DEPLOY_EARLIER}")
         return refusal
 
     def timeout_error(self) -> TimeoutError:

@@ -6,12 +6,13 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final, TypeAlias
 
 from langchain_core.messages import AIMessage, ToolMessage
-from langgraph.checkpoint.base import Checkpoint, CheckpointTuple
+from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.serde.types import TASKS
 from langgraph.constants import START
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.types import PregelTask, Send
 
+from tallystick._model.digests import digest_of
 from tallystick.integrations.langgraph.graph_checks import AFTER_MODEL
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 
@@ -24,8 +25,7 @@ A deferred node also has `defer`, and one whose subgraph has `checkpointer=True`
 SEND_AGAIN: Final = "send the message again in a new run (use agent.start, or agent.run with resume=False)"
 DEPLOY_EARLIER: Final = f"Deploy the earlier graph and retry the run, or {SEND_AGAIN}"
 _DUE: Final = "branch:to:"
-_AFTER_TOOLS: Final = ((f"{_DUE}model", ".before_model"), (".after_agent",))
-"""The two chains of nodes to which the tools of a LangChain agent lead, as the endings of their channels."""
+_JOIN: Final = "join:"
 
 
 def shape_of(graph: object) -> Shape:
@@ -56,20 +56,61 @@ def shape_of(graph: object) -> Shape:
 
 def due_nodes(found: CheckpointTuple | None) -> set[str]:
     """Return the nodes at which a checkpoint continues, and those to which its finished tasks lead."""
-    return _led_to(_values(found) if found else [])
+    values = _values(found) if found else []
+    joined = {name.rpartition(":")[2] for name, nodes in _arrivals(values).items() if _is_complete(name, nodes)}
+    return _led_to(values) | joined
 
 
-def broken_join(found: CheckpointTuple, old: Shape, new: Shape) -> str:
+def _arrivals(values: list[tuple[str, Any]]) -> dict[str, set[str]]:
+    """Return the finished nodes of each join, by its channel."""
+    arrivals: dict[str, set[str]] = {}
+    for channel, value in values:
+        if channel.startswith(_JOIN):  # A task writes its name. The join of a deferred node has a pair.
+            nodes = [value] if isinstance(value, str) else value[0] if isinstance(value, list | tuple) else value
+            arrivals.setdefault(channel, set()).update(nodes or ())
+    return arrivals
+
+
+def _is_complete(join: str, finished: set[str]) -> bool:
+    starts = join.removeprefix(_JOIN).rpartition(":")[0]
+    return sorted(starts.split("+")) == sorted("+".join(finished).split("+"))  # A name may have a plus sign too.
+
+
+def obstacle(found: CheckpointTuple, old: Shape, new: Shape, tasks: Sequence[PregelTask] | None = None) -> str:
+    """Say why a changed graph can't continue from a checkpoint, or return "" if it can.
+
+    LangGraph would skip a due node that a deploy has removed, and follow new edges to finished nodes.
+
+    Args:
+        tasks: those of the checkpoint. Without them, any of its nodes may have made the stored writes.
+    """
+    if not (due := due_nodes(found)):
+        return ""
+    for name in sorted(due):
+        if change := _change_at(name, old, new):
+            return f"has stopped at the node {name!r}, which {change}"
+    if name := _broken_join(found, old, new):
+        return f"has begun a join before the node {name!r}, which has changed"
+    if lost := _lost_tools(found, old, new):  # Only the model would learn that the call wasn't made.
+        return f"calls the tool {min(lost)!r}, which the graph no longer has"
+    if edges := _lost_edges(found, old, new, tasks):
+        start, end = min(edges)
+        return (
+            f"has taken the edge from {start!r} to {end!r} in one of its parallel tasks. That is an edge which the "
+            "graph no longer has, so the nodes after it could run twice"
+        )
+    return ""
+
+
+def _broken_join(found: CheckpointTuple, old: Shape, new: Shape) -> str:
     """Return a node that would lose what its join has stored, or that couldn't read it any more, or else ""."""
-    stored: dict[str, bool] = {}
-    for channel, value in _values(found):
-        if channel.startswith("join:"):  # The join of a deferred node has a pair, which begins with the finished nodes.
-            stored[channel] = stored.get(channel) or bool(value[0] if isinstance(value, list | tuple) else value)
+    stored = _arrivals(_values(found))
     for end in sorted(old.keys() & new.keys()):
         for starts in old[end]["joins"]:
-            if (has_arrivals := stored.get(f"join:{'+'.join(starts)}:{end}")) is None:
+            if (arrivals := stored.get(f"{_JOIN}{'+'.join(starts)}:{end}")) is None:
                 continue
-            if old[end].get("defer") != new[end].get("defer") if starts in new[end]["joins"] else has_arrivals:
+            is_kept, has_other_form = starts in new[end]["joins"], old[end].get("defer") != new[end].get("defer")
+            if (is_kept and has_other_form) or (arrivals and not is_kept):
                 return end
     return ""
 
@@ -80,74 +121,53 @@ def guards_before(due: Collection[str], shape: Shape) -> set[str]:
     return set(order[: max((at for at, name in enumerate(order) if name in due), default=0)])
 
 
-def added_before(due: Collection[str], old: Shape, new: Shape) -> set[tuple[str, str]]:
-    """Return the edges from added nodes to the due ones that they may guard. `SkippedGuards` judges middleware."""
-    return {
-        (added, end)
-        for added in new.keys() - old.keys()
+def skipped_nodes(due: Collection[str], old: Shape, new: Shape) -> list[tuple[str, str]]:
+    """Return a warning and its key for each added node that may guard a due one. `SkippedGuards` judges middleware."""
+    return [
+        (
+            f"the node {added!r} was added when this turn had already come to {end!r}, so it is skipped once",
+            digest_of(["skipped", added]),
+        )
+        for added in sorted(new.keys() - old.keys())
         for end in new[added]["next"]
         if end in due and end in old and not (added.endswith(AFTER_MODEL) or _precedes(new, end, added))
-    }
+    ]
 
 
-def lost_edges(found: CheckpointTuple, tasks: Sequence[PregelTask], old: Shape, new: Shape) -> set[tuple[str, str]]:
+def _lost_edges(
+    found: CheckpointTuple, old: Shape, new: Shape, tasks: Sequence[PregelTask] | None
+) -> set[tuple[str, str]]:
     """Return the edges that only the old graph has, and that a finished task has taken beside an unfinished one.
 
     The unfinished task would take the new edges, so the rest of the graph could run once for each of them.
     """
     writes = [each for each in found.pending_writes or () if each[1] not in NO_OUTPUT]
-    if {task.id for task in tasks} <= {each[0] for each in writes}:
+    if tasks is None:
+        taken = [(name, writes) for name in due_nodes(found._replace(pending_writes=[]))]
+    elif {task.id for task in tasks} <= {each[0] for each in writes}:
         return set()
+    else:
+        taken = [(task.name, [each for each in writes if each[0] == task.id]) for task in tasks]
     return {
-        (task.name, end)
-        for task in tasks
-        if task.name in old and task.name in new
-        for end in _led_to([each[1:] for each in writes if each[0] == task.id])
-        if end in old[task.name]["next"] and end not in new[task.name]["next"]
+        (name, end)
+        for name, own in taken
+        if name in old and name in new
+        for end in _led_to([each[1:] for each in own])
+        if end in old[name]["next"] and end not in new[name]["next"]
     }
 
 
-def rival_edges(taken: Collection[str], channels: Collection[str]) -> set[str]:
-    """Return the channels that enter a chain of middleware at another node than the step's finished tasks have.
-
-    All tools of an agent enter a chain at its first node, so this shows a deploy even if the graph's shape is unknown.
-    In other graphs, unchanged routing code may lead parallel tasks to different nodes.
-    """
-    rivals = set[str]()
-    for endings in _AFTER_TOOLS:
-        old, new = (
-            {name for name in each if name.startswith(_DUE) and name.endswith(endings)} for each in (taken, channels)
-        )
-        if old and old.isdisjoint(new):
-            rivals |= new
-    return rivals
-
-
-def mixes_edges(found: CheckpointTuple, written: set[str]) -> bool:
-    """Return whether other edges have joined those that a checkpoint's finished tasks had taken when it was read."""
-    taken = {name for _, name, _ in found.pending_writes or () if name.startswith(_DUE)}
-    return bool(taken) and any(name.startswith(_DUE) for name in written - taken)
-
-
-def lost_tools(found: CheckpointTuple | None, old: Shape, new: Shape) -> set[str]:
+def _lost_tools(found: CheckpointTuple, old: Shape, new: Shape) -> set[str]:
     """Return the tools that only the old graph has, and whose calls in the last reply still lack their results."""
     had, has = ({tool for node in shape.values() for tool in node["tools"]} for shape in (old, new))
     calls: dict[str, dict[str | None, str]] = {}
-    for channel, value in _values(found) if found else []:
+    for channel, value in _values(found):
         for message in value if isinstance(value, list) else [value]:
             if isinstance(message, AIMessage):
                 calls[channel] = {each["id"]: each["name"] for each in message.tool_calls}
             elif isinstance(message, ToolMessage):
                 calls.get(channel, {}).pop(message.tool_call_id, None)
     return {name for each in calls.values() for name in each.values()} & (had - has)
-
-
-def skips_node(found: CheckpointTuple, after: Checkpoint) -> bool:
-    """Return whether the next checkpoint has neither used nor kept what was due, since its graph doesn't know it."""
-    values, kept, old = _values(found), after["channel_values"], found.checkpoint["channel_versions"]
-    due = {name for name, value in values if name.startswith(_DUE) or (name.startswith("join:") and value)}
-    unsent = _sent_to(values) - _sent_to([*kept.items()]) - after["versions_seen"].keys()
-    return bool(unsent) or any(after["channel_versions"].get(name) == old.get(name) for name in due - kept.keys())
 
 
 def _values(found: CheckpointTuple) -> list[tuple[str, Any]]:
@@ -163,7 +183,7 @@ def _sent_to(values: list[tuple[str, Any]]) -> set[str]:
     return {each.node for each in items if type(each) is Send}
 
 
-def change_at(node: str, old: Shape, new: Shape) -> str:
+def _change_at(node: str, old: Shape, new: Shape) -> str:
     """Describe a change by which a turn that continues at a node would repeat or skip work, or return ""."""
     if node not in old:
         return ""
@@ -172,9 +192,9 @@ def change_at(node: str, old: Shape, new: Shape) -> str:
     if bool(old[node]["inner"]) != bool(new[node]["inner"]):
         return "has moved into or out of a subgraph"
     if old[node].get("defer") != new[node].get("defer"):
-        return "has got or lost defer=True"
+        return "is deferred (defer=True) in only one of the two graphs"
     if old[node].get("memory") != new[node].get("memory"):
-        return "has a subgraph that has got or lost checkpointer=True"
+        return "has a subgraph with checkpointer=True in only one of the two graphs"
     was_after, is_after = _reached(old, node), _reached(new, node)
     for other in sorted((was_after ^ is_after) & old.keys() & new.keys()):
         was_before, is_before = node in _reached(old, other), node in _reached(new, other)

@@ -1,76 +1,117 @@
-"""Notice if a subgraph continues from a checkpoint that no longer fits its nodes or edges, as after a deploy."""
+"""Notice a deploy that has changed a subgraph which the code of a node or tool invokes, such as a subagent.
+
+The shape of the turn's graph lacks such a subgraph, so each call of it stores its own shape.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import cache, wraps
 from typing import Any, Final
-from uuid import UUID
 
-from langgraph.checkpoint.base import Checkpoint, CheckpointTuple, copy_checkpoint
+from langgraph.checkpoint.base import CheckpointTuple
+from langgraph.pregel import Pregel
 
+from tallystick._model.digests import digest_of
 from tallystick.integrations._versions import is_at_least
+from tallystick.integrations.langgraph.graph_checks import checks_text
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_shape import (
-    DEPLOY_EARLIER,
-    SEND_AGAIN,
+    Shape,
     due_nodes,
-    mixes_edges,
-    rival_edges,
-    skips_node,
+    guards_before,
+    obstacle,
+    shape_of,
+    skipped_nodes,
 )
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
+from tallystick.runs.current import CURRENT
+from tallystick.runs.notes import BEGUN
+from tallystick.runs.run import Run
 
 _REPEATS_TASKS: Final = not is_at_least("langgraph", "1.3")
-_REPEATED: Final = (
-    "LangGraph 1.2 has continued a subgraph, and repeats the finished tasks beside an unfinished one there. They keep "
-    "their effect keys, but check their other effects, and upgrade LangGraph"
-)
-_NO_RETRY: Final = (
-    "Its parallel tasks have taken the edges of two graphs, so a retry could run the nodes after them twice. Check "
-    f"which effects have happened, and {SEND_AGAIN}"
-)
+_STARTING: Final[ContextVar[tuple[object, object] | None]] = ContextVar("tallystick_starting_graph", default=None)
+"""The graph that the running code has invoked last, and its input."""
 
 
-class ContinuedSubgraphs:
-    """The subgraphs that continue from their checkpoints in one invocation of a graph."""
+@cache
+def watch_graphs() -> None:
+    """Wrap the two methods through which every graph runs, since no callback or config names the graph itself."""
 
-    def __init__(self) -> None:
-        self._due: dict[str, tuple[CheckpointTuple, Part]] = {}
-        """By the `ns` of each, its checkpoint and its caller, until its due nodes have run."""
-        self._namespaces: dict[UUID, str] = {}
-        """By LangChain's id for its run, the `ns` of each."""
-        self._written: dict[tuple[str, str], set[str]] = {}
-        """By the `ns` and id of such a checkpoint, the channels that its tasks have written."""
+    def watched(method: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(method)
+        def stream(graph: object, input: object, *args: object, **options: object) -> Any:  # noqa: A002 - its name
+            if CURRENT.is_narrowed:
+                _STARTING.set((graph, input))
+            return method(graph, input, *args, **options)
 
-    def begin(self, run_id: UUID, ns: str, found: CheckpointTuple, caller: Part) -> str:
-        """Take the checkpoint that a subgraph has read. Return a warning if LangGraph will repeat finished tasks."""
-        if not due_nodes(found):
-            return ""
-        kept = found._replace(checkpoint=copy_checkpoint(found.checkpoint))  # LangGraph changes it in place.
-        self._due[ns], self._namespaces[run_id] = (kept, caller), ns
-        written = self._written[ns, found.checkpoint["id"]] = {each[1] for each in found.pending_writes or ()}
-        return _REPEATED if _REPEATS_TASKS and written - NO_OUTPUT else ""
+        return stream
 
-    def without_rival_edges(self, ns: str, checkpoint_id: str, writes: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
-        """Keep the result of a task, but no edge that would split a subagent's loop when the run is retried."""
-        written, channels = self._written.get((ns, checkpoint_id), set()), {name for name, _ in writes}
-        kept = channels - rival_edges(written.copy(), channels)
-        written.update(kept)
-        return [each for each in writes if each[0] in kept]
+    for name in ("stream", "astream"):
+        setattr(Pregel, name, watched(getattr(Pregel, name)))
 
-    def check_checkpoint(self, ns: str, new: Checkpoint | None) -> None:
-        """Refuse the checkpoint of a subgraph that has skipped a node or split its loop. None stands for new input."""
-        if not ((due := self._due.pop(ns, None)) and new):
+
+def warn_of_repeated_tasks(run: Run, found: CheckpointTuple) -> None:
+    """Look at the checkpoint that a subgraph has read."""
+    if _REPEATS_TASKS and due_nodes(found) and {each[1] for each in found.pending_writes or ()} - NO_OUTPUT:
+        run.warn(
+            "LangGraph 1.2 has continued a subgraph, and repeats the finished tasks beside an unfinished one there. "
+            "They keep their effect keys, but check their other effects, and upgrade LangGraph"
+        )
+
+
+class InvokedShapes:
+    """The shapes of the subgraphs in one invocation of a graph.
+
+    Args:
+        turn, shape: the name of the turn, and the shape of its graph.
+    """
+
+    def __init__(self, run: Run, turn: str, shape: Shape) -> None:
+        self._run, self._turn, self._shape = run, turn, shape
+        self._unstored: dict[str, Shape] = {}
+        """By its `ns`, the shape of each subgraph that has stored nothing with that shape yet."""
+
+    def check(self, caller: Part, ns: str, found: CheckpointTuple | None, given: object) -> None:
+        """Refuse a subgraph that has read a checkpoint from which it would repeat or skip work."""
+        graph, its_input = _STARTING.get() or (None, None)
+        old, new = self._stored_at(ns) or self._declared_at(ns), shape_of(graph if its_input is given else None)
+        if not new or new == old:
             return
-        found, caller = due
-        written, channels = {*self._written.get((ns, found.checkpoint["id"]), ())}, {*new["channel_values"]}
-        if skips_node(found, new):
-            raise caller.refuse_subgraph(advice=_NO_RETRY if mixes_edges(found, written) else DEPLOY_EARLIER)
-        if rival_edges(channels & written, channels - written):
-            raise caller.refuse_subgraph("has other middleware than when its parallel tool calls began")
-        if due_nodes(found) & due_nodes(after := CheckpointTuple({}, new, {})):
-            self._due[ns] = after, caller
+        if found and old:
+            if problem := obstacle(found, old, new):
+                raise caller.refuse_subgraph(problem)
+            due = due_nodes(found)
+            for warning, key in skipped_nodes(due, old, new):
+                self._run.loop.call_soon_threadsafe(self._run.replay.notes.warn, warning, key)
+            for node in sorted(filter(checks_text, guards_before(due, new) - old.keys())):
+                self._run.warn(
+                    f"{node} was added to a subagent of {caller.label} after its model had asked for tools, so those "
+                    "calls skip it. Check whether their effects are wanted"
+                )
+        self._unstored[ns] = new
 
-    def check_end(self, run_id: UUID) -> None:
-        """Refuse the result of a subgraph that has ended without its due nodes."""
-        if due := self._due.get(self._namespaces.pop(run_id, "")):
-            raise due[1].refuse_subgraph()
+    def note(self, ns: str) -> None:
+        """Note the shape of a subgraph before a checkpoint or a finished task stores one of its edges."""
+        if shape := self._unstored.pop(ns, None):
+            self._run.loop.call_soon_threadsafe(self._store, ns, shape)
+
+    def _store(self, ns: str, shape: Shape) -> None:
+        notes, key = self._run.replay.notes, digest_of(["invoked shape", {**shape}])
+        if not notes.get(BEGUN, key):  # A turn may call one subagent many times.
+            notes.add(BEGUN, key, {"shape": shape})
+        notes.replace(BEGUN, digest_of(["invoked", self._turn, ns]), {"key": key})
+
+    def _stored_at(self, ns: str) -> Shape:
+        notes = self._run.replay.notes
+        call = notes.get(BEGUN, digest_of(["invoked", self._turn, ns]))
+        note = call and notes.get(BEGUN, call.value["key"])
+        return note.value["shape"] if note else {}
+
+    def _declared_at(self, ns: str) -> Shape:
+        """Return the part of the turn's own shape for a namespace, which the turn checks before it continues."""
+        shape = self._shape
+        for task in ns.split("|"):
+            shape = shape.get(task.partition(":")[0], {}).get("inner", {})
+        return shape

@@ -62,7 +62,7 @@ from tallystick.integrations.langgraph.graph_shape import (
 )
 from tallystick.integrations.langgraph.graph_storage import SubgraphStorage
 from tallystick.integrations.langgraph.graph_streams import note_unparsed, stream_error
-from tallystick.integrations.langgraph.graph_subgraphs import ContinuedSubgraphs
+from tallystick.integrations.langgraph.graph_subgraphs import InvokedShapes, warn_of_repeated_tasks
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.graph_timeouts import LateModelError, Timeouts
 from tallystick.integrations.langgraph.graph_tools import (
@@ -108,7 +108,7 @@ class GraphTasks(BaseCallbackHandler):
         finished_with_tools: the ids of the finished tasks that have called a tool.
         interrupted: by the id of each interrupt, the innermost part that it has ended.
         answers: those that its tasks and tools must not skip.
-        continued: the subgraphs that continue from their checkpoints.
+        shapes: those of the subgraphs that its code invokes.
         callbacks: the handlers that the graph's config needs.
         mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
     """
@@ -122,6 +122,7 @@ class GraphTasks(BaseCallbackHandler):
         options: LoopOptions,
         timed_out: set[tuple[str, int]],
         on_finished: Callable[[str, str], Coroutine[Any, Any, None]],
+        shapes: InvokedShapes,
         *,
         on_key: Callable[[str, str], Invalid | None],
         on_tool: Callable[[str], None] | None,
@@ -151,7 +152,7 @@ class GraphTasks(BaseCallbackHandler):
         self._order = StartOrder(scope.run, self._on_loop)
         self.storage: Final = SubgraphStorage(scope.run, self._on_loop)
         self.interrupted: Final[dict[str, Part]] = {}
-        self.continued: Final = ContinuedSubgraphs()
+        self.shapes: Final = shapes
         self._root, self._turn, self._options = Part("graph", "", "", scope, scope, options.model), turn, options
         self._root.is_silent = is_subagent  # A subagent writes for another model.
         self._run, self._execution = scope.run, cast("Execution", scope.run.execution)
@@ -221,8 +222,9 @@ class GraphTasks(BaseCallbackHandler):
             self._parts[run_id].check_waiting()
             self._subgraphs[run_id] = ns
         self._order.check_subgraph(task, ns, given, is_strict=bool(found) and self._execution.is_strict)
-        if found and (warning := self.continued.begin(run_id, ns, found, task)):
-            self._on_loop(partial(self._run.replay.notes.warn, warning, digest_of(["repeated tasks"])))
+        self.shapes.check(task, ns, found, cast("list[object]", given)[1])
+        if found:
+            warn_of_repeated_tasks(self._run, found)
 
     def check_arguments(self, given: object) -> None:
         """Check a call of a `@task`, before its caller can get a stored result."""
@@ -468,7 +470,6 @@ class GraphTasks(BaseCallbackHandler):
             await self._on_finished(part.ns.rpartition(":")[2], output.tool_call_id)
 
     def on_chain_end(self, *_: Any, run_id: UUID, **_event: Any) -> None:
-        self.continued.check_end(run_id)
         self._check_end(run_id)
         self._end(run_id, None)
 

@@ -20,10 +20,10 @@ from typing import Any, Final, TypeAlias, TypedDict, cast
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.channels import LastValue
-from langgraph.checkpoint.base import Checkpoint, CheckpointTuple
+from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.errors import GraphRecursionError
 from langgraph.pregel import Pregel
-from langgraph.types import CachePolicy, Command, Interrupt, StateSnapshot
+from langgraph.types import CachePolicy, Command, Interrupt, PregelTask, StateSnapshot
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -59,13 +59,10 @@ from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
     SEND_AGAIN,
     Shape,
-    added_before,
-    broken_join,
-    change_at,
     due_nodes,
-    lost_edges,
-    lost_tools,
+    obstacle,
     shape_of,
+    skipped_nodes,
 )
 from tallystick.integrations.langgraph.graph_state import (
     unknown_fields,
@@ -74,6 +71,7 @@ from tallystick.integrations.langgraph.graph_state import (
     warn_of_untracked_fields,
 )
 from tallystick.integrations.langgraph.graph_storage import has_memory
+from tallystick.integrations.langgraph.graph_subgraphs import InvokedShapes, watch_graphs
 from tallystick.integrations.langgraph.graph_tasks import GraphTasks, check_subgraph, check_task_call
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.graph_thread import TurnThread
@@ -144,8 +142,8 @@ async def run_graph(
     The next turn adds a result for each tool call that was cut off. The thread doesn't record when a tool begins, so
     even a call that only waited for a permit is reported as one that may have happened. A finished tool also keeps the
     fields that its `Command` has set. If LangGraph discards what any other task has written beside an unfinished one,
-    the next turn gets a warning, unless that task was in a subgraph. The deferred nodes and half-filled joins of an
-    unfinished turn are dropped.
+    or in an unfinished subgraph that is a node, the next turn gets a warning. The deferred nodes and half-filled joins
+    of an unfinished turn are dropped.
 
     After a failed attempt, a wait or a crash, a turn continues from its checkpoint. So a tuple in the state becomes a
     list, a `Counter` becomes a dict, and changes in place are lost. A field with `UntrackedValue` is then empty, and
@@ -154,7 +152,7 @@ async def run_graph(
     Compile a subgraph without a checkpointer argument, and invoke it without a `thread_id`. With its own `thread_id`,
     it fails before it takes an effect key or waits. With `checkpointer=False`, all its nodes run again when the
     turn continues, so an effect outside a step gives a warning, and an `interrupt` fails. With `checkpointer=True`,
-    only one task in each step may call it. The subagents in the tools of one agent share such a memory.
+    only one of several parallel tasks may call it. The subagents in the tools of one agent share such a memory.
 
     A tool call's effect key follows from its id. If it has none, or the model has given that id to several calls, the
     key follows from its arguments. If a task runs again and would replace such a call with one that has other
@@ -176,8 +174,11 @@ async def run_graph(
     makes the call without an approval. To find that out, a continued turn may call the middleware's `when` and
     `description` functions again.
     Other added middleware gives the run a warning, and so does a node that you add directly before the one at which a
-    turn continues. None of this is noticed in a subagent that a tool invokes, whereas `wrap_tool_call` and
+    turn continues. In a subagent that a tool invokes, an added approval gives only that warning. `wrap_tool_call` and
     `interrupt_mode="per_call"` cover every unfinished call.
+
+    A turn fails if a deploy has removed or moved a node at which it continues. To notice that in a subgraph which your
+    code invokes, `run_graph` wraps the methods `stream` and `astream` of all graphs in the process.
 
     If a node's step returns another result after a deploy, and the node then raises the same interrupt, the stored
     answer counts and the run gets a warning. A strict run is held instead, unless that answer is a no. With `repeat`,
@@ -209,8 +210,8 @@ async def run_graph(
             of a guardrail stands.
             The `limit` and a budget count only the calls of LangChain's chat models and LLMs. A node that computes
             embeddings or calls a provider's SDK has to do so in a step with the same limit, and report its usage there.
-            A stream holds its permit until it ends. If that keeps out a call which
-            its reader makes, the call fails with `Conflict` after three seconds.
+            A stream holds its permit until it ends. If that keeps out a call which its reader makes, the call fails
+            with `Conflict` after three seconds.
         tool_calls: A step's options for tools, which get one attempt by default. A subagent's failed model call
             gets only the attempts in `model_calls`, and doesn't make the tool around it run again.
         price: The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars
@@ -244,6 +245,7 @@ async def run_graph(
     saver = graph.checkpointer or TallystickSaver(agent.client, allowed_types=allowed_types)
     if not isinstance(saver, TallystickSaver):
         raise Invalid("compile the graph for run_graph without a checkpointer, or with a TallystickSaver")
+    watch_graphs()
     settings = merge_configs(graph.config, config).get("configurable", {})
     options = with_inherited(LoopOptions(model_calls, tool_calls, price))
     task, prompt = asyncio.current_task(), prompt_digest(input)
@@ -299,7 +301,7 @@ class _Turn:
         self._name = ""
         self._checked_answers: dict[str, int] = {}
         self._saver = parts_of(saver).for_workflow(
-            self._before_write, self._after_read, self._kept_output, self._checked_answers
+            self._before_write, self._after_read, self._check_output, self._checked_answers
         )
         counts = {name: _value_of_turn(lambda: self._name) for name in _RUN_COUNTS & graph.channels.keys()}
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
@@ -534,6 +536,7 @@ class _Turn:
                 self._options,
                 timed_out,
                 self._note_finished,
+                InvokedShapes(scope.run, self._name, self._shape),
                 on_key=self._reruns.check_key,
                 on_tool=on_tool,
                 is_subagent=self._loop.is_subagent,
@@ -738,15 +741,12 @@ class _Turn:
                 prepare_subgraph(found, given, self._saver)
         check_subgraph(ns, found)
 
-    async def _before_write(
-        self, place: Place, task: str, raised: Sequence[Interrupt], answers: int, new: Checkpoint | None
-    ) -> bool:
+    async def _before_write(self, place: Place, task: str, raised: Sequence[Interrupt], answers: int) -> bool:
         """Store a task's output before its result. Return False if the run has left this worker."""
         run, over = self._scope.run, self._execution.suspension.over
         self._stored_tasks.add(task)
-        if not task and self._tasks:
-            self._tasks.continued.check_checkpoint(place.ns, new)
-            self._note_shape()
+        if not task:
+            self._note_shape(place.ns)
         if not (task or place.ns):
             self._checkpoints += 1
             if self._checkpoints > 1 and not self._start and not run.replay.notes.get(BEGUN, self._name):
@@ -760,13 +760,12 @@ class _Turn:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._flush(), run.loop))
         return not over.done()
 
-    def _kept_output(self, ns: str, checkpoint_id: str, writes: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
-        self._note_shape()
+    def _check_output(self, ns: str, writes: list[tuple[str, Any]]) -> None:
+        self._note_shape(ns)
         self._note_context()
         self._variables.warn_if_changed("a graph's task")
         warn_of_lost_types(writes)
         check_secrets(self._scope.run, self._saver, writes)
-        return self._tasks.continued.without_rival_edges(ns, checkpoint_id, writes) if self._tasks else writes
 
     def _note_context(self) -> None:
         """Note a change of the context before a task's result is stored, since a replay skips that task."""
@@ -775,8 +774,10 @@ class _Turn:
         if change and not (note and change.items() <= note.value.items()):
             run.loop.call_soon_threadsafe(run.replay.notes.replace, BEGUN, self._context_key, change)
 
-    def _note_shape(self) -> None:
+    def _note_shape(self, ns: str) -> None:
         """Note the graph before a checkpoint or a finished task stores one of its edges."""
+        if self._tasks:
+            self._tasks.shapes.note(ns)
         if self._stored_shape != self._shape:
             run = self._scope.run
             run.loop.call_soon_threadsafe(run.replay.notes.replace, BEGUN, self._shape_key, {"shape": self._shape})
@@ -808,27 +809,17 @@ class _Turn:
         return True
 
     async def _check_nodes(self, config: RunnableConfig, old: Shape, new: Shape) -> None:
-        """LangGraph would skip a due node that a deploy has removed, and follow new edges to finished nodes."""
+        """Refuse to continue if a deploy has changed the graph or a declared subgraph around its due nodes."""
         due = due_nodes(found := None if old == new else await self._saver.aget_tuple(config))
         if not (found and due):
             return
-        for name in sorted(due):
-            if change := change_at(name, old, new):
-                raise Invalid(f"this turn has stopped at the node {name!r}, which {change}. {DEPLOY_EARLIER}")
-        if name := broken_join(found, old, new):
-            raise Invalid(f"this turn has begun a join before the node {name!r}, which has changed. {DEPLOY_EARLIER}")
-        if lost := lost_tools(found, old, new):  # Only the model would learn that the call wasn't made.
-            raise Invalid(f"this turn calls the tool {min(lost)!r}, which the graph no longer has. {DEPLOY_EARLIER}")
-        tasks = (await self._graph.aget_state(config)).tasks
-        if edges := lost_edges(found, tasks, old, new):
-            start, end = min(edges)
-            raise Invalid(
-                f"one of this turn's parallel tasks has taken the edge from {start!r} to {end!r}, which the graph no "
-                f"longer has, so the nodes after it could run twice. {DEPLOY_EARLIER}"
-            )
-        for added, name in sorted(added_before(due, old, new)):
-            warning = f"the node {added!r} was added when this turn had already come to {name!r}, so it is skipped once"
-            self._scope.run.replay.notes.warn(warning, digest_of(["skipped", added]))
+        tasks: Sequence[PregelTask] = ()
+        if not (problem := obstacle(found, old, new, tasks)):  # LangGraph can't read the state of some changed joins.
+            tasks = (await self._graph.aget_state(config)).tasks
+        if problem := problem or obstacle(found, old, new, tasks):
+            raise Invalid(f"this turn {problem}. {DEPLOY_EARLIER}")
+        for warning, key in skipped_nodes(due, old, new):
+            self._scope.run.replay.notes.warn(warning, key)
         for task in tasks:
             if task.name in due & old.keys() and old[task.name]["inner"] and isinstance(task.state, dict):
                 await self._check_nodes(task.state, old[task.name]["inner"], new[task.name]["inner"])

@@ -24,6 +24,8 @@ PREFIX: Final = THREADS
 PREFIX_CHARS: Final = 40
 KEPT: Final = "/kept-"
 EFFECTS: Final = "/effects-"
+TRIGGERS: Final = ("branch:", "join:")
+"""The beginnings of the channels by which LangGraph triggers nodes."""
 
 _THREAD_CHARS: Final = 72
 _NS_CHARS: Final = 48
@@ -92,4 +94,4 @@ def digest(text: str) -> str:
 
 def is_field(channel: str) -> bool:
     """Return whether a channel is a field of a graph's state, and not one by which LangGraph triggers its nodes."""
-    return not channel.startswith(("branch:", "join:", "__"))
+    return not channel.startswith((*TRIGGERS, "__"))

@@ -53,10 +53,10 @@ from tallystick.integrations.langgraph.writes import TaskWrites
 Graph: TypeAlias = "Pregel[Any, Any, Any, Any]"
 
 AfterRead: TypeAlias = Callable[[str, CheckpointTuple | None], None]
-BeforeWrite: TypeAlias = Callable[[Place, str, Sequence[Interrupt], int, Checkpoint | None], Awaitable[bool]]
-"""Gets the task of a write, its interrupts and number of answers, or a step's checkpoint. False drops the write."""
-KeptOutput: TypeAlias = Callable[[str, str, list[tuple[str, Any]]], list[tuple[str, Any]]]
-"""Gets the namespace, the checkpoint id and the writes of a finished task, and returns the writes to store."""
+BeforeWrite: TypeAlias = Callable[[Place, str, Sequence[Interrupt], int], Awaitable[bool]]
+"""Gets the task of a write ("" for a checkpoint), its interrupts and its number of answers. False drops the write."""
+OnOutput: TypeAlias = Callable[[str, list[tuple[str, Any]]], None]
+"""Gets the namespace and the writes of a finished task, before they are stored."""
 
 _WRITING: Final = ("put", "aput", "put_writes", "aput_writes")
 
@@ -69,7 +69,7 @@ class SaverParts(NamedTuple):
     in_flight: InFlight
     running_tasks: RunningTasks
     stored_values: Callable[[Client, Place, str], Awaitable[Sequence[object]]]
-    for_workflow: Callable[[BeforeWrite, AfterRead, KeptOutput, Mapping[str, int]], TallystickSaver]
+    for_workflow: Callable[[BeforeWrite, AfterRead, OnOutput, Mapping[str, int]], TallystickSaver]
 
 
 class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
@@ -110,7 +110,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         self._asks = questions
         self._before_write: BeforeWrite | None = None
         self._after_read: AfterRead = lambda _ns, _found: None
-        self._kept_output: KeptOutput | None = None
+        self._on_output: OnOutput | None = None
         self._checked_answers: Mapping[str, int] | None = None
         self._cache = Cache()
         self._histories: Recent[deltas.Known] = Recent()
@@ -417,7 +417,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         )
 
     def _for_workflow(
-        self, before_write: BeforeWrite, after_read: AfterRead, kept: KeptOutput, checked_answers: Mapping[str, int]
+        self, before_write: BeforeWrite, after_read: AfterRead, on_output: OnOutput, checked_answers: Mapping[str, int]
     ) -> TallystickSaver:
         """Return a saver that shares everything with this one, but leaves the questions to a workflow.
 
@@ -429,7 +429,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             _asks=False,
             _before_write=before_write,
             _after_read=after_read,
-            _kept_output=kept,
+            _on_output=on_output,
             _checked_answers=checked_answers,
         )
         return saver
@@ -561,8 +561,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             run.queued = runs.Queued(serialized.id, serialized.values)
 
         async def work(client: Client) -> None:
-            of_step = checkpoint if metadata.get("source") == "loop" else None
-            if self._before_write and not await self._before_write(place, "", (), 0, of_step):
+            if self._before_write and not await self._before_write(place, "", (), 0):
                 return
             try:
                 await checkpoints.put(client, self._cache, place, serialized, rule)
@@ -632,8 +631,8 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         if self._before_write and ERROR in dict(pairs):
             # With its output, a node whose edge has failed would count as finished, and the graph would end there.
             pairs = [pair for pair in pairs if pair[0].startswith((RESUME, ERROR.rstrip("_")))]
-        elif self._kept_output and dict(pairs).keys() - interrupts.NO_OUTPUT:
-            pairs = self._kept_output(place.ns, checkpoint_id, pairs)
+        elif self._on_output and dict(pairs).keys() - interrupts.NO_OUTPUT:
+            self._on_output(place.ns, pairs)
         blobs = [(channel, values.dump(self.serde, value)) for channel, value in pairs]
         self._warnings.check(self.serde, [blob for _, blob in blobs])
         self._warnings.check_models(value for _, value in pairs)
@@ -645,7 +644,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         async def work(client: Client) -> None:
             if run is not None and (run.is_refused or self._lost_in_subgraph(place, pairs)):
                 return
-            if self._before_write and not await self._before_write(place, task_id, raised, answers, None):
+            if self._before_write and not await self._before_write(place, task_id, raised, answers):
                 return
             await interrupts.put_writes(client, self._cache, place, call, questions, answers)
             if run is not None and questions and not place.ns:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sized
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -35,6 +35,7 @@ from tallystick.integrations.langgraph.graph_shape import (
     due_nodes,
 )
 from tallystick.integrations.langgraph.graph_storage import calling_checkpoints
+from tallystick.integrations.langgraph.names import TRIGGERS
 
 FINISHED: Final = "tallystick_finished"
 """The channel of the pending writes that name the tool calls which have finished."""
@@ -79,6 +80,7 @@ class NextTurn:
             )
         if not (isinstance(newest.values, dict) and isinstance(given, Mapping | BaseModel)):
             return given
+        await self._warn_of_subgraphs(saver, newest, earlier, dict(given))
         writes = found.pending_writes or []
         added = self._messages(earlier, newest, writes, due)
         for name, results in added.items():
@@ -112,6 +114,28 @@ class NextTurn:
                 added[name] = results
         return added
 
+    async def _warn_of_subgraphs(
+        self, saver: BaseCheckpointSaver[Any], newest: StateSnapshot, earlier: Mapping[str, Any], given: dict[str, Any]
+    ) -> None:
+        """A subgraph passes on what its nodes have written only when it ends. `UnsavedTurn` reports its tool calls."""
+        names = set(_listed(self._graph.output_channels)) - {"messages"}
+        for task in newest.tasks:
+            if task.result or not (isinstance(task.state, dict) and (found := await saver.aget_tuple(task.state))):
+                continue
+            writes = [*found.checkpoint["channel_values"].items(), *(each[1:] for each in found.pending_writes or ())]
+            for name, value in writes:
+                is_empty = isinstance(value, Sized) and not len(value)  # A field with a reducer begins like that.
+                if name in names and not is_empty and content_digest(value) != content_digest(earlier.get(name)):
+                    self._warn_of_discarded(name, given, f"in its unfinished subgraph {task.name!r}")
+
+    def _warn_of_discarded(self, name: str, given: Mapping[str, Any], where: str) -> None:
+        if not (name in given and isinstance(self._graph.channels[name], LastValue)):  # Then the input replaces it.
+            self._warn(
+                f"the previous turn of this thread was cut off, so LangGraph discards the writes to {name!r} "
+                f"{where}. If that recorded an effect, check whether this turn has repeated it. A step with once_per "
+                "prevents that"
+            )
+
     def _with_fields_of_tools(
         self, given: Any, earlier: Mapping[str, Any], newest: StateSnapshot, writes: list[PendingWrite], kept: set[str]
     ) -> Any:
@@ -125,16 +149,10 @@ class NextTurn:
                 continue
             if content_digest(newest.values.get(name)) == content_digest(earlier.get(name)):
                 continue
-            if name in dict(given) and isinstance(self._graph.channels[name], LastValue):
-                continue  # The input would have replaced it.
             if task in of_tools and counts[name] == 1 and name in inputs and name not in dict(given):
                 given = {**dict(given), name: value}
             else:
-                self._warn(
-                    "the previous turn of this thread was cut off, so LangGraph discards what the finished tasks of "
-                    f"its last step have written to {name!r}. If that recorded an effect, check whether this turn has "
-                    "repeated it. A step with once_per prevents that"
-                )
+                self._warn_of_discarded(name, dict(given), "beside its unfinished tasks")
         return given
 
 
@@ -162,7 +180,7 @@ def prepare_subgraph(found: CheckpointTuple, given: object, saver: BaseCheckpoin
 
 
 def _drop_triggers(checkpoint: Checkpoint) -> None:
-    for name in [each for each in checkpoint["channel_values"] if each.startswith(("branch:", "join:"))]:
+    for name in [each for each in checkpoint["channel_values"] if each.startswith(TRIGGERS)]:
         del checkpoint["channel_values"][name]
         checkpoint["channel_versions"].pop(name, None)  # Otherwise the saver would keep the old value.
 
