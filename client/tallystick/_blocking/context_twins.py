@@ -1135,12 +1135,14 @@ class SyncBoardView(Mapping[str, dict[str, Value]]):
     def add(self, task: str, **fields: ValueLike) -> None:
         """Add a task with these fields, in one edit. Its status is `open` unless given.
 
-        A finished claim outlasts `remove`, so give a recurring task a new name each time, or call `reopen`.
+        If the task exists already, this sets that status too, and keeps its other fields. So check `task in board`
+        first if several agents may add one task. A finished claim outlasts `remove`, so give a recurring task a new
+        name each time, or call `reopen`.
         """
         self._portal.call(lambda: self._inner.add(task, **fields))
 
     def set(self, task: str, **fields: ValueLike) -> None:
-        """Set these fields of a task, in one edit. Other fields stay."""
+        """Set these fields of a task, in one edit. Other fields stay, and a task that doesn't exist is created."""
         self._portal.call(lambda: self._inner.set(task, **fields))
 
     def remove(self, task: str, *fields: str) -> None:

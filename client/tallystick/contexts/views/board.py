@@ -83,12 +83,14 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
     def add(self, task: str, **fields: ValueLike) -> None:
         """Add a task with these fields, in one edit. Its status is `open` unless given.
 
-        A finished claim outlasts `remove`, so give a recurring task a new name each time, or call `reopen`.
+        If the task exists already, this sets that status too, and keeps its other fields. So check `task in board`
+        first if several agents may add one task. A finished claim outlasts `remove`, so give a recurring task a new
+        name each time, or call `reopen`.
         """
         self.set(task, **{"status": OPEN, **fields})
 
     def set(self, task: str, **fields: ValueLike) -> None:
-        """Set these fields of a task, in one edit. Other fields stay."""
+        """Set these fields of a task, in one edit. Other fields stay, and a task that doesn't exist is created."""
         task = check_task(task, self._path)
         path = child(self._path, task)
         plain = {
