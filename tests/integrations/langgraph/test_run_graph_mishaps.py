@@ -22,6 +22,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.types import RetryPolicy, interrupt
 
 import tallystick
+from tallystick.integrations._loops.loop import NO_RESULT, NOT_MADE
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tests.simulated.workflows.harness import has_status
 from tests.wait import WITHIN_S, until
@@ -171,6 +172,55 @@ async def test_retries_do_not_lift_the_recursion_limit(ann):
     with pytest.raises(GraphRecursionError):
         await turn(ann, chain(spin=spin).add_edge("spin", "spin").compile(), config={"recursion_limit": 5})
     assert len(EVENTS) <= 14
+
+
+@pytest.mark.parametrize("kind", ["tool", "batch"])
+async def test_a_cancel_stops_a_plain_node_at_its_next_call_but_not_its_cleanup(ann, kind):
+    @tallystick.step
+    def release():
+        count("released")
+
+    def work(_state):
+        try:
+            book.invoke({})
+            pay.invoke({}) if kind == "tool" else model.batch(["a", "b"])
+        finally:
+            release()
+            pay.invoke({})
+
+    @tallystick.workflow
+    async def cancelled(agent):
+        try:
+            await run_graph(agent, chain(work=work).compile(), {"messages": []})
+        finally:
+            MAY_BOOK.set()
+
+    model = Script(replies=[AIMessage("a"), AIMessage("b")])
+    async with ann.client.worker(cancelled):
+        run = await ann.start(cancelled)
+        await until(lambda: EVENTS)
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert (EVENTS, len(model.replies)) == (["begin", "end", "released", "pay"], 2)
+
+
+@pytest.mark.parametrize("is_approved", [False, True])
+async def test_the_next_turn_knows_whether_a_call_was_still_at_its_own_approval(ann, is_approved):
+    @tool
+    async def hang():
+        """Never ends."""
+        count("hang")
+        await asyncio.Event().wait()
+
+    asking = HumanInTheLoopMiddleware({"hang": True}, interrupt_mode="per_call")
+    graph = create_agent(Script(replies=[calling("hang"), AIMessage("ok")]), [hang], middleware=[asking])
+    run = await suspended(await start(ann, graph))
+    if is_approved:
+        await approve(ann)
+        await until(lambda: EVENTS)
+    await run.cancel()
+    await has_status(run, "cancelled")
+    assert (await turn(ann, graph))[-3] == (NO_RESULT if is_approved else NOT_MADE)
 
 
 async def test_a_run_limit_lasts_for_one_whole_turn(ann):

@@ -10,7 +10,6 @@ import typing
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
-from itertools import islice
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 import ormsgpack
@@ -19,7 +18,8 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from typing_extensions import is_typeddict
 
-from tallystick._model.conversion import is_model, parts_of
+from tallystick._model.conversion import is_model
+from tallystick.integrations.langgraph.round_trips import changed_field, nested_values
 from tallystick.integrations.langgraph.values import Value
 from tallystick.runs.lookalikes import ADD_FIELD
 from tallystick.runs.losses import Loss
@@ -45,9 +45,6 @@ OF_LANGCHAIN: Final[frozenset[Name]] = frozenset(
 
 WARNED_TYPES: Final = 1000
 """A saver warns of at most so many classes."""
-
-CHECKED_VALUES: Final = 1000
-"""A saver looks for models among so many values of a node's output."""
 
 _log: Final = logging.getLogger("tallystick")
 
@@ -150,12 +147,10 @@ class Warnings:
 
     def check_models(self, values: Iterable[object]) -> None:
         """Warn of a Pydantic model whose parts come back as other classes, since only its plain fields are stored."""
-        left = list(islice(values, CHECKED_VALUES))
-        for value in left if len(self._warned) < WARNED_TYPES else ():
+        found = nested_values(values, enters=lambda each: not is_model(each))
+        for value in filter(is_model, found) if len(self._warned) < WARNED_TYPES else ():
             name = type(value).__module__, type(value).__name__
-            if not is_model(value):
-                left += islice(_items(value), CHECKED_VALUES - len(left))
-            elif name not in SAFE_MSGPACK_TYPES and name not in self._warned and (loss := _lost_part(value)):
+            if name not in SAFE_MSGPACK_TYPES and name not in self._warned and (loss := _lost_part(value)):
                 self._warned.add(name)
                 _log.warning(
                     "The %s inside the model %s is loaded as %s, since LangGraph stores only the fields of a model's "
@@ -165,6 +160,14 @@ class Warnings:
                     loss.restored,
                     ADD_FIELD,
                 )
+
+    def check_fields(self, serde: SerializerProtocol, values: Iterable[object]) -> None:
+        """Warn of an object whose fields come back with other values."""
+        if len(self._warned) < WARNED_TYPES and (changed := changed_field(serde, values)):
+            name = changed.kind.__module__, changed.kind.__name__
+            if name not in self._warned:
+                self._warned.add(name)
+                _log.warning("When a thread is continued, %s", changed)
 
     def check_loaded(
         self, serde: SerializerProtocol, channels: Iterable[Value], writes: Iterable[tuple[str, str, bytes]]
@@ -197,14 +200,6 @@ class Warnings:
         self._warned.update(names)
         classes = ", ".join(".".join(name) for name in names)
         _log.warning("The saver is storing objects of classes that %s: %s. %s", problem, classes, remedy)
-
-
-def _items(value: Any) -> Iterable[object]:
-    if isinstance(value, dict):
-        return value.values()
-    if isinstance(value, list | tuple):
-        return value
-    return parts_of(value).values() if dataclasses.is_dataclass(value) else ()
 
 
 def _lost_part(model: Any) -> Loss | None:

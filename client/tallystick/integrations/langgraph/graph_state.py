@@ -1,16 +1,19 @@
-"""Warn of the values in a graph's state that change when `run_graph` continues from a checkpoint."""
+"""Report the values in a graph's state that change when `run_graph` continues from a checkpoint."""
 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
-from itertools import islice
+from datetime import datetime
 from typing import Any, Final
+from zoneinfo import ZoneInfo
 
 from langgraph.channels import UntrackedValue
 from langgraph.checkpoint.base import Checkpoint
+from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from tallystick.integrations.langgraph.allowed import CHECKED_VALUES
+from tallystick.errors import Invalid
 from tallystick.integrations.langgraph.names import is_field
+from tallystick.integrations.langgraph.round_trips import changed_field, nested_values
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.run import Run
 
@@ -45,15 +48,26 @@ def warn_of_removed_fields(run: Run, names: list[str], newest: Checkpoint, start
             )
 
 
-def warn_of_lost_types(writes: list[tuple[str, Any]]) -> None:
-    """Look at the output of a task. The reducer of `messages` converts its tuples before they are stored."""
-    left = [(name, value) for name, value in writes if is_field(name) and not name.endswith("messages")]
-    for name, value in left:
-        if loaded := _LOADED_AS.get(type(value)):
-            warn_once(
-                f"the field {name!r} of a graph has a {type(value).__name__}, which is a {loaded} once the turn "
-                f"continues after a failed attempt, a wait or a crash. Use a {loaded} or a dataclass instead"
+def check_stored_values(run: Run, serde: SerializerProtocol, writes: list[tuple[str, Any]]) -> Invalid | None:
+    """Warn of the values in a task's output that will change, or return the refusal of that output."""
+    if changed := changed_field(serde, (value for _, value in writes)):
+        return Invalid(f"run_graph can't store the output of a task, because {changed}")
+    for name, output in writes:
+        if name.endswith("messages"):  # Its reducer converts tuples before they are stored.
+            continue
+        for value in nested_values([output], enters=lambda each: type(each) in (list, dict)):
+            if is_field(name) and (loaded := _LOADED_AS.get(type(value))):
+                warn_once(
+                    f"the field {name!r} of a graph has a {type(value).__name__}, which is a {loaded} once the turn "
+                    f"continues after a failed attempt, a wait or a crash. Use a {loaded} or a dataclass instead"
+                )
+        if any(isinstance(each, datetime) and _has_named_zone(each) for each in nested_values([output])):
+            run.warn(
+                f"a graph has a datetime with a ZoneInfo in {name!r}. LangGraph stores only its offset from UTC, so "
+                "adding days to it later ignores daylight saving time. Keep the zone's name in a field of its own"
             )
-        elif type(value) in (list, dict):
-            items = value if type(value) is list else value.values()
-            left += ((name, each) for each in islice(items, max(0, CHECKED_VALUES - len(left))))
+    return None
+
+
+def _has_named_zone(moment: datetime) -> bool:
+    return isinstance(moment.tzinfo, ZoneInfo) and moment.tzinfo.utcoffset(None) is None  # UTC has a fixed offset.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
@@ -83,10 +84,12 @@ from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Action, Caller, Scope, outside_runs
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
+from tallystick.runs.threads import POOL_TASK
 from tallystick.runs.unsaved_turns import UnsavedTurn
+from tallystick.workflows import cancellation
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import Execution
-from tallystick.workflows.values import Suspended
+from tallystick.workflows.values import Cancelled, Suspended
 
 _THREAD_WAITS_S: Final = 1.0
 """How long a tool's thread waits for a note. The event loop that writes it may itself be waiting for that thread."""
@@ -597,6 +600,8 @@ class GraphTasks(BaseCallbackHandler):
 
         if self._execution.suspension.over.done():  # LangGraph would pass a suspension to a node's error handler.
             raise Suspended
+        if part.is_call:
+            self._stop_cut_thread()
         if part.label != "model":
             self._check_call(parent, Action(parent.scope, part.label, part.scope.inside))
         part.scope.on_call, part.scope.is_graph_part = partial(self._check_call, part), True
@@ -606,6 +611,15 @@ class GraphTasks(BaseCallbackHandler):
         if part.ns == parent.ns:
             parent.inner.append(run_id)
         self._on_loop(begin)
+
+    def _stop_cut_thread(self) -> None:
+        """Raise the graph's cancel in a thread that has outlasted it, unless that thread is cleaning up."""
+        if not self._was_cut or running_loop() is self._run.loop or cancellation.is_cancel(sys.exception()):
+            return
+        if is_cancelled(self._root.scope):  # The steps of its cleanup must not get the cancel again.
+            POOL_TASK.set(task := POOL_TASK.get() or self._run.cancels.new_task())
+            self._run.cancels.take(task, Cancelled)
+        raise Cancelled
 
     def _end(self, run_id: UUID, error: BaseException | None, *, is_abandoned: bool = False) -> None:
         """End a part. It is abandoned if its caller has ended without a cancel."""

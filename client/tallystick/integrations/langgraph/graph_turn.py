@@ -65,8 +65,8 @@ from tallystick.integrations.langgraph.graph_shape import (
     skipped_nodes,
 )
 from tallystick.integrations.langgraph.graph_state import (
+    check_stored_values,
     unknown_fields,
-    warn_of_lost_types,
     warn_of_removed_fields,
     warn_of_untracked_fields,
 )
@@ -83,6 +83,7 @@ from tallystick.integrations.langgraph.unfinished_turns import (
     TURN,
     NextTurn,
     is_of_earlier_step,
+    note_continued_approvals,
     prepare_subgraph,
 )
 from tallystick.runs.call import Call
@@ -146,8 +147,16 @@ async def run_graph(
     of an unfinished turn are dropped.
 
     After a failed attempt, a wait or a crash, a turn continues from its checkpoint. So a tuple in the state becomes a
-    list, a `Counter` becomes a dict, and changes in place are lost. A field with `UntrackedValue` is then empty, and
-    the result never has it, so pass such values in `context`.
+    list, a `Counter` becomes a dict, a `datetime` keeps only the offset of its time zone, and all fields of a model
+    count as set. The result comes from the checkpoint too. A field with `UntrackedValue` is then empty, so pass such
+    values in `context`. A task fails if it returns a model or dataclass that would be loaded with other values. What a
+    node changes in place is stored only once the tasks beside it have finished too, so return such changes instead.
+
+    The `recursion_limit` counts from the turn's input, its last answer or the run's last retry. It is checked
+    whenever the turn continues, so a graph that waits may get up to twice as far. In a subgraph, and for
+    `RemainingSteps`, each wait begins a new count.
+
+    After a cancel, a plain `def` node or tool gets `Cancelled` at its next call of a model, a tool or a step.
 
     Compile a subgraph without a checkpointer argument, and invoke it without a `thread_id`. With its own `thread_id`,
     it fails before it takes an effect key or waits. With `checkpointer=False`, all its nodes run again when the
@@ -311,6 +320,7 @@ class _Turn:
         self._stored_tasks: set[str] = set()
         self._tasks: GraphTasks | None = None
         self._next_turn: NextTurn | None = None
+        self._refusal: Invalid | None = None
         self._checkpoints = 0
         self._thread_id = self._start = self._owner = ""
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
@@ -361,7 +371,7 @@ class _Turn:
         if REFUSE_WRITE.get():  # `check_runs` enters no step, so it wouldn't get to this check.
             calling, if_over = self._execution.suspension.calling(self._scope), suppress(Conflict)
             with calling, self._scope.order.looking(), outside_runs(), if_over:
-                if await self._has_begun(self._scope):
+                if await self._continued(self._scope):
                     config = merge_configs(self._graph.config, self._config, self._at())
                     await check_approvals(self._graph, self._stored_shape, config, self._context)
         request = digest_of([cast("list[JSON]", self._loop.id)[1], self._loop.input_digest])
@@ -515,19 +525,17 @@ class _Turn:
         on_tool = partial(self._unsaved.add, self._loop.description) if self._thread.is_separate else None
         unused: dict[str, _Answer] = {}
         due: list[str] = []
-        limit, first = {**(self._graph.config or {}), **self._config}.get("recursion_limit"), self._checkpoints
-        first -= note.value["checkpoints"] if note else 0
         while True:
-            # LangGraph counts anew in each attempt. The input takes two checkpoints.
-            if isinstance(limit, int) and self._checkpoints - first >= limit + 2:
-                raise GraphRecursionError(f"the graph has reached its recursion_limit of {limit} without ending")
             self._checked_answers.clear()
             if due:
                 self._checked_answers.update(self._origins.values())
             else:
                 unused = {each[0]["key"]: each for of_task in answers.values() for each in of_task}
             value: Any = Command(resume=dict(self._resume(*unused.pop(key)) for key in due)) if due else None
-            if not await self._has_begun(scope):
+            if found := await self._continued(scope):
+                await self._check_recursion(found, pause.key, is_new_count=bool(answers or self._execution.retries))
+                await note_continued_approvals(self._saver, found)
+            else:
                 self._next_turn = NextTurn(self._graph, self._start, scope.run.warn)
                 value = await self._next_turn.complete_input(self._saver, self._state, given)
             tasks = GraphTasks(
@@ -551,7 +559,7 @@ class _Turn:
                     await tasks.permits.wait_for_threads()
                 if not isinstance(error, LateModelError):
                     await self._revise_text_after(error, tasks, given)
-                    if not await self._pause(pause, error, tasks, failures, self._checkpoints - first):
+                    if not await self._pause(pause, error, tasks, failures):
                         raise
                     timed_out.clear()
                 due = []
@@ -711,7 +719,7 @@ class _Turn:
             )
         return asked
 
-    async def _pause(self, call: Call, error: Exception, tasks: GraphTasks, failures: Counter[str], done: int) -> bool:
+    async def _pause(self, call: Call, error: Exception, tasks: GraphTasks, failures: Counter[str]) -> bool:
         """Wait for the next attempt at the part that has raised an error, or return False if it gets none."""
         if id(error) not in tasks.failed:
             return False
@@ -725,7 +733,7 @@ class _Turn:
         with outside_runs():
             note = replay.notes.get(BEGUN, call.key)
             if (note or pause_s > STORED_PAUSE_S) and not self._scope.inside:  # The run may give up its worker.
-                replay.notes.replace(BEGUN, call.key, {"failures": dict(failures), "checkpoints": done})
+                replay.notes.replace(BEGUN, call.key, {"failures": dict(failures)})
                 await replay.log.store_begin(call.name)
             await self._execution.control.pause(call, failures[part.task], error_line(error, replay.guard), pause_s)
         return True
@@ -743,6 +751,8 @@ class _Turn:
 
     async def _before_write(self, place: Place, task: str, raised: Sequence[Interrupt], answers: int) -> bool:
         """Store a task's output before its result. Return False if the run has left this worker."""
+        if self._refusal:  # LangGraph continues after a task's write has failed, so the checkpoint has to fail too.
+            raise self._refusal
         run, over = self._scope.run, self._execution.suspension.over
         self._stored_tasks.add(task)
         if not task:
@@ -764,7 +774,7 @@ class _Turn:
         self._note_shape(ns)
         self._note_context()
         self._variables.warn_if_changed("a graph's task")
-        warn_of_lost_types(writes)
+        self._refusal = self._refusal or check_stored_values(self._scope.run, self._saver.serde, writes)
         check_secrets(self._scope.run, self._saver, writes)
 
     def _note_context(self) -> None:
@@ -788,11 +798,12 @@ class _Turn:
             await self._scope.run.replay.notes.write()
         await self._execution.control.output.flush_all()
 
-    async def _has_begun(self, scope: Scope) -> bool:
-        found = await self._saver.aget_tuple(self._at())
+    async def _continued(self, scope: Scope) -> CheckpointTuple | None:
+        """Return the checkpoint from which the turn continues, or None if the turn has yet to begin."""
+        found = last = await self._saver.aget_tuple(self._at())
         newest = found.checkpoint["id"] if found else ""
         if newest == self._start and not self._scope.run.replay.notes.get(BEGUN, self._name):
-            return False
+            return None
         while found and found.parent_config and found.metadata.get("source") == "update":
             found = await self._saver.aget_tuple(found.parent_config)
         self._check_own(found.metadata if found else {})
@@ -806,7 +817,21 @@ class _Turn:
             with outside_runs():
                 await skipped.find(self._graph, self._stored_shape, self._at())
                 await skipped.report(scope, newest)
-        return True
+        return last
+
+    async def _check_recursion(self, found: CheckpointTuple, key: str, *, is_new_count: bool) -> None:
+        """LangGraph counts from each invocation, but only an answer or a retry of the run should begin a new count."""
+        limit = {**(self._graph.config or {}), **self._config}.get("recursion_limit")
+        if not isinstance(limit, int):
+            return
+        notes, key, step = self._scope.run.replay.notes, digest_of(["first step", key]), found.metadata["step"]
+        if is_new_count:
+            first = (notes.get(BEGUN, key) or notes.add(BEGUN, key, {"step": step})).value["step"]
+        else:
+            start = await self._saver.aget_tuple(self._at(checkpoint_id=self._start)) if self._start else None
+            first = start.metadata["step"] + 2 if start else 0  # The input takes two checkpoints.
+        if step - first >= limit:
+            raise GraphRecursionError(f"the graph has reached its recursion_limit of {limit} without ending")
 
     async def _check_nodes(self, config: RunnableConfig, old: Shape, new: Shape) -> None:
         """Refuse to continue if a deploy has changed the graph or a declared subgraph around its due nodes."""

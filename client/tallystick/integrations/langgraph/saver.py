@@ -112,6 +112,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         self._after_read: AfterRead = lambda _ns, _found: None
         self._on_output: OnOutput | None = None
         self._checked_answers: Mapping[str, int] | None = None
+        self._in_place: values.InPlaceChanges | None = None
         self._cache = Cache()
         self._histories: Recent[deltas.Known] = Recent()
         self._in_flight = InFlight()
@@ -431,6 +432,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             _after_read=after_read,
             _on_output=on_output,
             _checked_answers=checked_answers,
+            _in_place=values.InPlaceChanges(),
         )
         return saver
 
@@ -502,6 +504,8 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
                 if name != RESUME or checked.get(task)
             ]
             loaded = loaded._replace(pending_writes=pending)
+        if self._in_place:
+            self._in_place.find(self.serde, place.ns, loaded.checkpoint["channel_values"])
         self._after_read(place.ns, loaded)
         return loaded._replace(config=config_of(place, parent_id(found.id, found.newest)))
 
@@ -589,7 +593,9 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         old_id, old = self._previous(place, run)
         # The versions of a copy are those of its original, not of its parent.
         follows = old_id == parent and metadata.get("source") != "fork"
-        unchanged = checkpoint["channel_versions"].keys() - changed.keys() & old.keys() if follows else ()
+        unchanged = checkpoint["channel_versions"].keys() - changed.keys() & old.keys() if follows else set()
+        if self._in_place:  # A workflow's graph may be continued from here at any time, and must then see the same.
+            unchanged -= self._in_place.find(serde, place.ns, checkpoint["channel_values"])
         channels = {
             name: old[name] if name in unchanged else values.dump_channel(serde, value, old.get(name))
             for name, value in checkpoint["channel_values"].items()
@@ -636,6 +642,8 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         blobs = [(channel, values.dump(self.serde, value)) for channel, value in pairs]
         self._warnings.check(self.serde, [blob for _, blob in blobs])
         self._warnings.check_models(value for _, value in pairs)
+        if not self._on_output:  # A workflow refuses those objects.
+            self._warnings.check_fields(self.serde, (value for _, value in pairs))
         call = TaskWrites(checkpoint_id, task_id, task_path, blobs, {} if run is None else run.marks(checkpoint_id))
         raised = interrupts.open_interrupts((task_id, *pair) for pair in pairs).get(task_id, ())
         questions = [interrupts.question_of(self.serde, place, each) for each in raised if self._asks]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sized
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sized
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -17,6 +17,7 @@ from langgraph.pregel import Pregel
 from langgraph.types import Command, StateSnapshot
 from pydantic import BaseModel
 
+from tallystick._model.digests import digest_of
 from tallystick.errors import TallystickError
 from tallystick.integrations._loops.loop import (
     NO_RESULT,
@@ -35,10 +36,13 @@ from tallystick.integrations.langgraph.graph_shape import (
     due_nodes,
 )
 from tallystick.integrations.langgraph.graph_storage import calling_checkpoints
+from tallystick.integrations.langgraph.interrupts import is_asked_per_call
 from tallystick.integrations.langgraph.names import TRIGGERS
 
 FINISHED: Final = "tallystick_finished"
 """The channel of the pending writes that name the tool calls which have finished."""
+_CONTINUED: Final = "tallystick_continued"
+"""The channel of a pending write which says that the calls with an approval of their own may have begun."""
 TURN: Final = "tallystick_turn"
 """The key in a checkpoint's metadata that names the turn of `run_graph` which has written it."""
 
@@ -82,7 +86,7 @@ class NextTurn:
             return given
         await self._warn_of_subgraphs(saver, newest, earlier, dict(given))
         writes = found.pending_writes or []
-        added = self._messages(earlier, newest, writes, due)
+        added = self._messages(earlier, newest, found, due)
         for name, results in added.items():
             own = dict(given).get(name, [])
             given = {**dict(given), name: results + (own if isinstance(own, list) else [own])}
@@ -94,10 +98,12 @@ class NextTurn:
             _drop_triggers(loaded)
 
     def _messages(
-        self, earlier: Mapping[str, Any], newest: StateSnapshot, writes: list[PendingWrite], due: set[str]
+        self, earlier: Mapping[str, Any], newest: StateSnapshot, found: CheckpointTuple, due: set[str]
     ) -> dict[str, list[Any]]:
         """Return the messages that have to precede the new input, by their fields."""
-        missing = partial(_missing_results, writes=writes, due=due)
+        writes = found.pending_writes or []
+        waiting = _waiting_calls(writes) if TURN in found.metadata else ()  # Only `run_graph` notes an answer.
+        missing = partial(_missing_results, writes=writes, due=due, waiting=waiting)
         unchecked = unchecked_reply(self._graph.nodes, newest)
         is_at_check = any(checks_text(each.name) for each in newest.tasks)
         added = {}
@@ -156,6 +162,20 @@ class NextTurn:
         return given
 
 
+async def note_continued_approvals(saver: BaseCheckpointSaver[Any], found: CheckpointTuple) -> None:
+    """Note that a turn continues from such approvals. Their interrupts stay in the checkpoint while the tools run."""
+    if _waiting_calls(found.pending_writes or []):
+        await saver.aput_writes(found.config, [(_CONTINUED, True)], digest_of(_CONTINUED))
+
+
+def _waiting_calls(writes: list[PendingWrite]) -> set[str]:
+    """Return the ids of the tool calls that can't have got past their own approvals."""
+    if any(name == _CONTINUED for _, name, _ in writes):
+        return set()
+    asked = (each.value for _, name, value in writes if name == INTERRUPT for each in _listed(value))
+    return {each.get("tool_call_id") for each in asked if is_asked_per_call(each)}
+
+
 def is_of_earlier_step(found: CheckpointTuple) -> bool:
     """Return whether a subgraph has ended at this checkpoint when its calling graph was at another one than now."""
     parents = calling_checkpoints()
@@ -190,13 +210,12 @@ def _listed(value: Any) -> list[Any]:
 
 
 def _missing_results(
-    messages: list[Any], pending: list[Any], writes: list[PendingWrite], due: set[str]
+    messages: list[Any], pending: list[Any], writes: list[PendingWrite], due: set[str], waiting: Collection[str] = ()
 ) -> list[ToolMessage]:
     """Return a result for each open call of the last reply: the one that its tool has stored, or else what is known."""
     ended = [id_ for _, channel, id_ in writes if channel == FINISHED]
     # LangChain's middleware asks before any tool starts. Other nodes may interrupt after an effect.
     is_unapproved = any(each[1] == INTERRUPT for each in writes) and all(name.endswith(AFTER_MODEL) for name in due)
-    text = NOT_MADE if is_unapproved else NO_RESULT
     answered = [*itertools.takewhile(lambda each: isinstance(each, ToolMessage), reversed(messages))]
     reply = messages[-len(answered) - 1] if len(answered) < len(messages) else None
     calls = Counter(call["id"] for call in reply.tool_calls) if isinstance(reply, AIMessage) else Counter()
@@ -204,4 +223,7 @@ def _missing_results(
     calls.subtract(each.tool_call_id for each in answered + results)
     finished = calls & Counter(ended)
     results += [ToolMessage(UNRELEASED, tool_call_id=id_) for id_ in finished.elements()]
-    return results + [ToolMessage(text, tool_call_id=id_, status="error") for id_ in (calls - finished).elements()]
+    for id_ in (calls - finished).elements():
+        text = NOT_MADE if is_unapproved or id_ in waiting else NO_RESULT
+        results.append(ToolMessage(text, tool_call_id=id_, status="error"))
+    return results

@@ -7,7 +7,7 @@ fingerprint of its list does: the fields of all elements, packed in one call at 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -160,6 +160,23 @@ def fingerprint(serde: SerializerProtocol, elements: list[Any]) -> bytes | None:
         return _pack(_fields(elements), lambda other: ormsgpack.Ext(0, dump(stable, other)))
     except TypeError:
         return None
+
+
+class InPlaceChanges:
+    """Finds the channels whose objects have changed since a graph has read or written them."""
+
+    def __init__(self) -> None:
+        self._digests: dict[str, dict[str, int]] = {}
+
+    def find(self, serde: SerializerProtocol, ns: str, channels: Mapping[str, Any]) -> set[str]:
+        """Return the channels that differ from the last call for this namespace."""
+        old = self._digests.get(ns, {})
+        new = self._digests[ns] = {
+            name: hash(fingerprint(serde, value if type(value) is list else [value]))
+            for name, value in channels.items()
+            if not isinstance(value, str | bytes | int | float | None)
+        }
+        return {name for name, digest in new.items() if old.get(name, digest) != digest}
 
 
 def _fields(elements: list[Any]) -> list[Any]:
