@@ -21,9 +21,8 @@ from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import CheckpointTuple
-from langgraph.errors import GraphRecursionError
 from langgraph.pregel import Pregel
-from langgraph.types import CachePolicy, Command, Interrupt, PregelTask, StateSnapshot
+from langgraph.types import CachePolicy, Command, Interrupt, StateSnapshot
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -52,18 +51,11 @@ from tallystick.integrations.langgraph.graph_checks import (
     checks_text,
     is_in_guardrail,
 )
+from tallystick.integrations.langgraph.graph_continuing import Continuation
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
 from tallystick.integrations.langgraph.graph_reruns import Reruns
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
-from tallystick.integrations.langgraph.graph_shape import (
-    DEPLOY_EARLIER,
-    SEND_AGAIN,
-    Shape,
-    due_nodes,
-    obstacle,
-    shape_of,
-    skipped_nodes,
-)
+from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, shape_of
 from tallystick.integrations.langgraph.graph_state import (
     check_stored_values,
     unknown_fields,
@@ -316,6 +308,7 @@ class _Turn:
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
         if graph.cache is None:
             self._graph.cache_policy = CachePolicy(key_func=check_task_call)
+        self._continuation = Continuation(self._graph, self._saver, scope.run.replay.notes)
         self._context_at_start, self._variables = snapshot(context, scope), CapturedVariables(_functions_of(graph))
         self._stored_tasks: set[str] = set()
         self._tasks: GraphTasks | None = None
@@ -533,7 +526,8 @@ class _Turn:
                 unused = {each[0]["key"]: each for of_task in answers.values() for each in of_task}
             value: Any = Command(resume=dict(self._resume(*unused.pop(key)) for key in due)) if due else None
             if found := await self._continued(scope):
-                await self._check_recursion(found, pause.key, is_new_count=bool(answers or self._execution.retries))
+                count = pause.key if answers or self._execution.retries else ""
+                await self._continuation.check_recursion(found, self._config, self._at_start(), count)
                 await note_continued_approvals(self._saver, found)
             else:
                 self._next_turn = NextTurn(self._graph, self._start, scope.run.warn)
@@ -807,10 +801,10 @@ class _Turn:
         while found and found.parent_config and found.metadata.get("source") == "update":
             found = await self._saver.aget_tuple(found.parent_config)
         self._check_own(found.metadata if found else {})
-        await self._check_nodes(self._at(), self._stored_shape, self._shape)
+        await self._continuation.check_nodes(self._at(), self._stored_shape, self._shape)
         if self._tasks is None:  # Otherwise, this graph has written the checkpoint or was checked against it.
             if found and (names := unknown_fields(self._graph, found.checkpoint)):
-                start = await self._saver.aget_tuple(self._at(checkpoint_id=self._start)) if self._start else None
+                start = await self._saver.aget_tuple(at) if (at := self._at_start()) else None
                 warn_of_removed_fields(scope.run, names, found.checkpoint, start.checkpoint if start else None)
             config = merge_configs(self._graph.config, self._config, self._at())
             skipped = SkippedGuards(self._graph, self._saver, config, self._context)
@@ -818,36 +812,6 @@ class _Turn:
                 await skipped.find(self._graph, self._stored_shape, self._at())
                 await skipped.report(scope, newest)
         return last
-
-    async def _check_recursion(self, found: CheckpointTuple, key: str, *, is_new_count: bool) -> None:
-        """LangGraph counts from each invocation, but only an answer or a retry of the run should begin a new count."""
-        limit = {**(self._graph.config or {}), **self._config}.get("recursion_limit")
-        if not isinstance(limit, int):
-            return
-        notes, key, step = self._scope.run.replay.notes, digest_of(["first step", key]), found.metadata["step"]
-        if is_new_count:
-            first = (notes.get(BEGUN, key) or notes.add(BEGUN, key, {"step": step})).value["step"]
-        else:
-            start = await self._saver.aget_tuple(self._at(checkpoint_id=self._start)) if self._start else None
-            first = start.metadata["step"] + 2 if start else 0  # The input takes two checkpoints.
-        if step - first >= limit:
-            raise GraphRecursionError(f"the graph has reached its recursion_limit of {limit} without ending")
-
-    async def _check_nodes(self, config: RunnableConfig, old: Shape, new: Shape) -> None:
-        """Refuse to continue if a deploy has changed the graph or a declared subgraph around its due nodes."""
-        due = due_nodes(found := None if old == new else await self._saver.aget_tuple(config))
-        if not (found and due):
-            return
-        tasks: Sequence[PregelTask] = ()
-        if not (problem := obstacle(found, old, new, tasks)):  # LangGraph can't read the state of some changed joins.
-            tasks = (await self._graph.aget_state(config)).tasks
-        if problem := problem or obstacle(found, old, new, tasks):
-            raise Invalid(f"this turn {problem}. {DEPLOY_EARLIER}")
-        for warning, key in skipped_nodes(due, old, new):
-            self._scope.run.replay.notes.warn(warning, key)
-        for task in tasks:
-            if task.name in due & old.keys() and old[task.name]["inner"] and isinstance(task.state, dict):
-                await self._check_nodes(task.state, old[task.name]["inner"], new[task.name]["inner"])
 
     def _check_own(self, metadata: Mapping[str, object], *, may_be_edited: bool = False) -> None:
         if metadata.get(TURN) != self._name and not (may_be_edited and metadata.get("source") == "update"):
@@ -878,6 +842,9 @@ class _Turn:
 
     async def _state(self, checkpoint_id: str = "") -> StateSnapshot:
         return await self._graph.aget_state(self._at(checkpoint_id=checkpoint_id) if checkpoint_id else self._at())
+
+    def _at_start(self) -> RunnableConfig | None:
+        return self._at(checkpoint_id=self._start) if self._start else None
 
     def _at(self, **checkpoint: str) -> RunnableConfig:
         return {"configurable": {"thread_id": self._thread_id, **checkpoint}}
