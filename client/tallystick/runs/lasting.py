@@ -10,13 +10,15 @@ import struct
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, aclosing, contextmanager
 from dataclasses import replace
+from itertools import permutations
 from typing import Final, NamedTuple
 
 from tallystick._model.digests import digest_of
+from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import NAMED_STEP, ONCE, STEP, function_in, once_values
-from tallystick.runs.log import AgentLog, EarlierStep
+from tallystick.runs.log import AgentLog, EarlierStep, RunLog
 from tallystick.runs.steps import INPUT_DIGEST
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.v1 import step_pb2
@@ -25,6 +27,8 @@ LASTING_STEPS: Final = 10_000
 """A continued run looks for its calls with `once_per` and of `agent.step` among this many of the agent's newest."""
 
 _ANY_EPOCH: Final = range(2**64)
+_ORDERED_NAMES: Final = 6
+"""The order of a `once_per` is checked if it has at most so many names."""
 _OUTER_STEPS: Final = 4
 _LAYOUT: Final = struct.Struct("?" + "8s" * (3 + _OUTER_STEPS))
 _UNKNOWN_ITEM: Final = digest_of(None)
@@ -55,6 +59,29 @@ class _Mark(NamedTuple):
         in_handler, *digests = _LAYOUT.unpack(packed)
         own, once_per, made_for, *outer = (each.hex() if any(each) else "" for each in digests)
         return cls(in_handler, own, once_per, made_for, [*filter(None, outer)]) if own == digest_of(run) else None
+
+
+class OnceOrders:
+    """Refuses a `once_per` whose names have changed places, since the name of a step has only their values."""
+
+    def __init__(self, log: RunLog) -> None:
+        self._log = log
+        self._checked: set[tuple[str, tuple[str, ...]]] = set()
+
+    async def check(self, label: str, once_per: tuple[str, ...]) -> None:
+        """Compare the option with the mark of a stored step. Each execution reads that once."""
+        if not 1 < len(once_per) <= _ORDERED_NAMES or (label, once_per) in self._checked:
+            return
+        if len(packed := await self._log.first_mark(f"{ONCE}{label}:")) == _LAYOUT.size:
+            stored = _LAYOUT.unpack(packed)[2].hex()
+            for order in permutations(once_per):
+                if order != once_per and digest_of([*order]) == stored:
+                    raise Invalid(
+                        f"step {label} has happened with once_per={[*order]}. In another order, it would repeat or "
+                        "skip effects. Bring that order back, and retry the run",
+                        metadata={"step": label},
+                    )
+        self._checked.add((label, once_per))
 
 
 def _mark_for(call: Call) -> _Mark:

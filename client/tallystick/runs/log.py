@@ -133,6 +133,9 @@ class RunLog(Protocol):
     async def used_prefixes(self, prefixes: Sequence[str]) -> list[str]:
         """Return at least those prefixes that the name of a step has."""
 
+    async def first_mark(self, prefix: str) -> bytes:
+        """Return the `input_digest` of the first step whose name has this prefix, or b"" if none is known."""
+
 
 class DeferredBegin:
     """The begin of the first attempt at a step, whose function already runs."""
@@ -376,6 +379,15 @@ class AgentLog:
         """Return those prefixes that the name of a step has. With an older node, return them all."""
         page = await self._list(step_pb2.ListStepsRequest(first_with=prefixes, limit=1))
         return [each for each in prefixes if not page.is_selected or any(at.name.startswith(each) for at in page.steps)]
+
+    async def first_mark(self, prefix: str) -> bytes:
+        """Return the `input_digest` of the first step whose name has this prefix, or b"" if none is known."""
+        page = await self._list(step_pb2.ListStepsRequest(first_with=[prefix], limit=1))
+        if not (page.is_selected and page.steps):
+            return b""
+        only_that = step_pb2.LastingSteps(before_seq=page.steps[0].begun_seq + 1)  # Only this listing has the digests.
+        page = await self._list(step_pb2.ListStepsRequest(lasting=only_that, limit=1))
+        return next((each.input_digest for each in page.steps if each.name.startswith(prefix)), b"")
 
     async def _list(self, request: step_pb2.ListStepsRequest) -> step_pb2.ListStepsResponse:
         calls = self._writer.calls

@@ -64,7 +64,7 @@ from tallystick.runs.identity import (
     stored_label,
 )
 from tallystick.runs.lanes import count_call
-from tallystick.runs.lasting import marking
+from tallystick.runs.lasting import OnceOrders, marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
 from tallystick.runs.lookalikes import classes_in, has_objects
 from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEPT, KEYED, WAIT, Note, Notes
@@ -197,6 +197,7 @@ class Replay:
         self.log: Final = log
         self.notes: Final = Notes(run, log)
         self.origins: Final = Origins(log)
+        self.once_orders: Final = OnceOrders(log)
         self.stored: Final = StoredCalls(log)
         self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
         self.newest_outcomes: Final = NewestOutcomes()
@@ -488,6 +489,7 @@ class Replay:
         """Equal calls are counted, so each happens. Calls inside a step count from 1 in each attempt."""
         caller, scope = call.caller, call.caller.scope
         wait = 0 if call.is_question else 1
+        await self.once_orders.check(call.label, call.once_per or ())
         if call.step:
             values = [call.step.arguments[name] for name in call.step.identity]
             if has_objects(classes := classes_in(values)):

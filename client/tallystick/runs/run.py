@@ -283,6 +283,7 @@ class Run:
 
         async def look(_key: str = "") -> bool:
             log, classes = self.replay.log, marks_with_subclass_fields([*values])
+            await self.replay.once_orders.check(step.label, step.once_per)
             former = await former_once_name(step, values, log, self.replay.origins) if has_objects(classes) else None
             begun = await log.find(former or name)
             if begun is None or not begun.is_completed:

@@ -109,13 +109,14 @@ def step(
     Args:
         name: A permanent name for the step, so that it still finds its results after you rename the function.
         once_per: The parameters that identify an effect which must happen only once in the agent's life, across all of
-            its runs. This option needs `name`. In the example, `send.done(7)` returns whether ticket 7 has been
-            answered. If the function has no `effect_key`, it is called only once, and after an interrupted or failed
-            call a person is asked whether the effect has happened. After a yes, the step returns None, since its result
-            is unknown. Values are compared as JSON, so `Decimal("1.0")` differs from `Decimal("1.00")`, a time differs
-            from the same time in another zone, and a model's secrets, private attributes and fields with
-            `exclude=True` don't count. A model whose fields you change makes new calls for old values, so prefer plain
-            ids. A `SecretStr` is refused, and so are two classes of the annotation that have the same JSON.
+            its runs. This option needs `name`, and the names must keep their order. In the example, `send.done(7)`
+            returns whether ticket 7 has been answered. If the function has no `effect_key`, it is called only once, and
+            after an interrupted or failed call a person is asked whether the effect has happened. After a yes, the step
+            returns None, since its result is unknown. Values are compared as JSON, so `Decimal("1.0")` differs from
+            `Decimal("1.00")`, a time differs from the same time in another zone, and a model's secrets, private
+            attributes and fields with `exclude=True` don't count. A model whose fields you change makes new calls for
+            old values, so prefer plain ids. A `SecretStr` is refused, and so are two classes of the annotation that
+            have the same JSON.
         identified_by: The parameters that identify a call within a run; by default, all of them do. The others may
             change between replays, as a prompt does with a deploy, and need not be JSON. With `()`, calls are known
             only as the first, second and third, so they must not overlap. If a call with an `effect_key` is unfinished

@@ -405,6 +405,8 @@ def step_function(
     """
     signature = signatures.signature(function)
     label = name if name is not None else function_name(function)
+    if isinstance(once_per, set | frozenset) and len(once_per) > 1:
+        raise _refused(label, "has a set as once_per, whose order differs from process to process. Give it a list")
     per = (once_per,) if isinstance(once_per, str) else tuple(once_per)
     if attempts is None and per and EFFECT_KEY not in signature.parameters and retry.retry_on is None:
         attempts = 1  # Nothing would recognize a second call.

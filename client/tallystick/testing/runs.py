@@ -308,6 +308,9 @@ class _Memory:
     async def used_prefixes(self, prefixes: Sequence[str]) -> list[str]:
         return list(prefixes)
 
+    async def first_mark(self, prefix: str) -> bytes:  # noqa: ARG002 - no step is stored with a mark
+        return b""
+
     async def find(self, name: str) -> StoredStep | None:
         return (
             StoredStep(is_completed=True, result=decode_result(self._results[name])) if name in self._results else None
